@@ -1,7 +1,7 @@
 # make build             build every binary into bin/
 # make dist              build archives, packages and an image into build/dist; PLATFORMS= selects some
 # make demo              create a tenant on simulated machines, use it, and delete it
-# make demo-region       run VMs and a tenant on two hosts, and drain one; needs root
+# make demo-region       run VMs and a tenant on two hosts, and drain one; FAILOVER=1 shows a host dying instead; needs root
 # make dev               run a sandbox server until Ctrl-C
 # make test              lint, hermetic tests and smoke tests; needs no root; RACE=1 adds the race detector
 # make test-integration  tests with real components
@@ -17,7 +17,7 @@ SHELL      := /bin/sh
 VERSION    ?= $(shell git describe --tags --always --dirty 2>/dev/null || echo unknown)
 GO_LDFLAGS := -s -w -X main.version=$(VERSION)
 BINARIES   := $(addprefix bin/,freehold freehold-agent freehold-csi metald metald-launch talosim terraform-provider-atlas terraform-provider-talos)
-TOOLS      := tofu kubectl talosctl postgres versitygw mosquitto redis kfake openstack
+TOOLS      := tofu kubectl talosctl postgres versitygw mosquitto redis kfake openstack ceph-tools
 PART       ?= $(shell tools/test.sh --parts)
 PLATFORMS  ?= linux/amd64 linux/arm64 darwin/amd64 darwin/arm64 windows/amd64
 DIST       ?= build/dist
@@ -50,8 +50,8 @@ $(TOOLS):
 guest:
 	@mkdir -p build && for name in guest talosim-guest; do dir=$$(tools/need.sh $$name) && ln -sfn "$$dir" build/$$name || exit; done
 
-demo-region: bin/freehold bin/metald bin/metald-launch guest
-	@tofu=$$(tools/need.sh tofu) && FREEHOLD_TOFU=$$tofu exec bin/freehold demo --region
+demo-region: bin/freehold bin/metald bin/metald-launch guest $(if $(FAILOVER),ceph-tools)
+	@tofu=$$(tools/need.sh tofu) && FREEHOLD_TOFU=$$tofu exec bin/freehold demo --region $(if $(FAILOVER),--failover)
 
 demo dev: bin/freehold
 	@tofu=$$(tools/need.sh tofu) && echo "==> Using $$tofu" >&2 && FREEHOLD_TOFU=$$tofu exec bin/freehold $@

@@ -156,7 +156,8 @@ ceph_path() {
 	for daemon in ceph-mon ceph-mgr ceph-osd; do
 		command -v $daemon >/dev/null || packages="$packages $daemon" units="$units $daemon.target $daemon.service"
 	done
-	qemu-img --help 2>/dev/null | grep -qw rbd || packages="$packages qemu-utils qemu-block-extra"
+	# "qemu-img --help" lists the driver even if it is not installed.
+	qemu-img create -f rbd -o help >/dev/null 2>&1 || packages="$packages qemu-utils qemu-block-extra"
 	# shellcheck disable=SC2086 # These are lists.
 	if [ -n "$packages" ]; then
 		[ -z "$units" ] || without_services $units

@@ -84,7 +84,7 @@ prepare() {
 		./test/metal) need_root && need guest versitygw tofu ceph-tools ;;
 		./internal/metal/* | ./tools/guest/*) need_root && need guest versitygw ;;
 		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx dnsmasq ceph-tools ;;
-		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules installer ;;
+		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules installer ceph-tools ;;
 		./test/deploy) need tofu helm promtool ;;
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
 		./test) need mosquitto tofu kubectl postgres nginx openstack ;;
@@ -102,6 +102,7 @@ prepare() {
 		esac
 		case $part:$package in
 		backups:./test/atlas) need debian-guest versitygw ;;
+		failover:./test/atlas) need swtpm ;;
 		hardware:./test/metal) need debian-guest signed-guest swtpm dnsmasq ipxe-kernel ;;
 		hardware:./test/atlas) need installer versitygw ;;
 		addons:*) need cilium-chart metallb-chart local-path-provisioner ;;

@@ -31,6 +31,7 @@ type VirtualMachineSpec struct {
 	Metadata       map[string]string  `json:"metadata,omitempty" doc:"Key-value pairs that the guest can read."`
 	Network        RoutedNetwork      `json:"network,omitzero" doc:"Addresses, isolation and rate limits."`
 	Placement      Placement          `json:"placement,omitzero" doc:"Constraints on the VM's host. A change applies to the next migration."`
+	Failover       bool               `json:"failover,omitempty" doc:"Start the VM on another host if its own is lost. Requires the boot disk and all volumes to be in shared storage pools."`
 	StreamNode     bool               `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
 
 	Hardware Hardware `json:"hardware,omitzero" doc:"Firmware, device models and boot order. A change takes effect at the next start."`
@@ -128,6 +129,9 @@ type VirtualMachineStatus struct {
 
 	TargetStoragePool string `json:"targetStoragePool,omitempty" doc:"The shared pool that the boot disk is moving to. The disk is on its host meanwhile."`
 	FormerStoragePool string `json:"formerStoragePool,omitempty" doc:"The target of a canceled move, until the copy there is erased."`
+
+	Failover *FailoverStatus `json:"failover,omitempty" doc:"The latest failover, if there has been one."`
+	Content  *Content        `json:"content,omitempty" doc:"Set if a VM with a shared disk boots a kernel directly. The server keeps these files for a failover."`
 
 	Progress *Progress `json:"progress,omitempty" doc:"The download, restore or move of the boot disk that the VM is waiting for."`
 

@@ -4,6 +4,7 @@ package metal
 type VolumeSpec struct {
 	SizeMiB     int64         `json:"size_mib" required:"true" doc:"A volume can grow later but cannot shrink."`
 	StoragePool string        `json:"storage_pool,omitempty" required:"false" doc:"The shared storage pool of the data. By default, the data is on this host. A shared volume takes no space here, moves without a copy, and keeps its data when the host deletes it."`
+	Existing    bool          `json:"existing,omitempty" required:"false" doc:"Refuse to create a shared volume unless its pool has the data already, as it does if the former host was lost."`
 	Manifest    string        `json:"manifest,omitempty" required:"false" doc:"Text of at most 16 KiB that the host keeps with the volume without interpreting it."`
 	Source      *VolumeSource `json:"source,omitempty" required:"false" doc:"Copy the volume with the same ID from another host, instead of creating an empty one."`
 }

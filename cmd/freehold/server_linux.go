@@ -112,7 +112,9 @@ Stopping the sandbox powers them off, and they boot again at its next start.
 
 --ceph adds a small Ceph cluster and the storage pool "ceph". It requires the packages ceph-common,
 ceph-mon, ceph-mgr, ceph-osd and qemu-block-extra. The cluster persists in "ceph" in the data directory,
-with a .pid and a .log file for each daemon. To administer it, run "ceph --conf DATA/ceph/ceph.conf".`,
+with a .pid and a .log file for each daemon. To administer it, run "ceph --conf DATA/ceph/ceph.conf".
+
+To see what happens when a host dies, run "freehold dev power-off HOST" in another terminal.`,
 		Example: `  freehold dev
   freehold dev --data /tmp/sandbox --listen 127.0.0.1:9090 --machines 12
   freehold dev --hosts 2
@@ -137,6 +139,33 @@ with a .pid and a .log file for each daemon. To administer it, run "ceph --conf 
 	f.Bool("ceph", false, `run a Ceph cluster for the hosts, as the storage pool "ceph"`)
 	settings.PathFlag(f, "guest", `directory of the image "sandbox" (default: the one that "make guest" built)`)
 	settings.PathFlag(f, "talosim-guest", `directory of the image "sandbox-talos" (default: the one that "make guest" built)`)
+	cmd.AddCommand(
+		powerCommand("power-off", "Cut the power of a sandbox's VM host", sandbox.PowerOff),
+		powerCommand("power-on", "Start a sandbox's VM host after power-off", sandbox.PowerOn),
+	)
+	return cmd
+}
+
+func powerCommand(name, short string, switchPower func(context.Context, server.DataDir, string) error) *cobra.Command {
+	cmd := &cobra.Command{
+		Use:   name + " HOST",
+		Short: short,
+		Long: short + `. This requires root, and the --data of the running sandbox.
+
+A host that loses its power leaves the network without warning, and its VMs die. Its disks remain.
+It stays off until "freehold dev power-on", even if the sandbox restarts. If it was deleted meanwhile,
+it then joins again.`,
+		Example: "  freehold dev " + name + " h2",
+		Args:    cobra.ExactArgs(1),
+		RunE: func(cmd *cobra.Command, args []string) error {
+			var config server.Config
+			if err := settings.Load(cmd, envPrefix, &config); err != nil {
+				return err
+			}
+			return switchPower(cmd.Context(), config.Data, args[0])
+		},
+	}
+	settings.DataDirFlag(cmd.Flags(), "data", sandbox.DefaultDataDir(), "data directory of the sandbox")
 	return cmd
 }
 

@@ -78,7 +78,7 @@ func NetworkOf(address netip.Addr) netip.Prefix {
 	return netip.PrefixFrom(address, NetworkBits).Masked()
 }
 
-// ByBlob indexes [Images] and unfinished [Restores] by the digests of their files.
+// ByBlob indexes [Images], unfinished [Restores] and [VMs] by the digests of their files.
 const ByBlob = "blob"
 
 // Unplaced is the value of [ByHost] for a VM without a reservation. No host can have this name.
@@ -106,7 +106,7 @@ var (
 	VMs = store.Type[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]{
 		Kind: store.Kind{
 			Name: "virtualmachine", Version: 2, Upgrades: upgrades{1: refuseSnapshotSchedule},
-			Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf, byVolume: volumesOf, byMAC: macsOf},
+			Indexes: indexes{ByHost: hostsOf, BySpec: referencesOf, ByUID: uidOf, byID: idOf, ByReleasing: releasingOf, byVolume: volumesOf, byMAC: macsOf, ByBlob: BlobsOf},
 		},
 	}
 )
@@ -160,7 +160,7 @@ func withNetworks(addresses []netip.Addr) (values []string) {
 	return values
 }
 
-// BlobsOf returns the digests of the files of an image or restore.
+// BlobsOf returns the digests of the files of an image, a restore or a VM.
 func BlobsOf(o *store.Object) (digests []string) {
 	var status struct{ Content atlasv1.Content }
 	_ = json.Unmarshal(o.Status, &status)

@@ -22,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/failover"
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/migrations"
@@ -87,6 +88,8 @@ type chaos struct {
 	blobs blob.Dir
 	// installation, if set, replaces the ID with which the server names its Ceph users.
 	installation string
+	// editFailover, if set, changes the configuration of the failover controller.
+	editFailover func(*failover.Config)
 }
 
 func pick[V any](c *chaos, values ...V) V { return values[c.rand.IntN(len(values))] }
@@ -133,6 +136,7 @@ func (c *chaos) start() {
 	storage := c.poolController()
 	machines := vms.New(vms.Config{
 		Store: c.Store, Connect: c.connect, Mesh: addresses.DefaultMesh, ImageSpec: images.New(images.Config{}).ImageSpec, Erase: storage.Erase,
+		KeyHolders: storage.KeyHolders,
 		Ownership: func(_ context.Context, _ store.Reader, vm *atlas.VM) (string, error) {
 			return vm.Annotations[ownedBy], nil
 		},
@@ -143,7 +147,7 @@ func (c *chaos) start() {
 		Store: c.Store, Connect: c.connect, Logger: slog.New(slog.DiscardHandler),
 		Mesh: addresses.DefaultMesh, TrustedKey: signer.TrustedKey(), Observe: machines.Observe, ObserveVolumes: disks.Observe,
 	})
-	stopManager := c.Run(append(c.dataControllers(machines, syncer.Informed), machines.Add, mover.Add, disks.Add, storage.Add, syncer.Add)...)
+	stopManager := c.Run(append(c.dataControllers(machines, syncer.Informed), c.failoverController(storage).Add, machines.Add, mover.Add, disks.Add, storage.Add, syncer.Add)...)
 	ctx, cancel := context.WithCancel(c.t.Context())
 	var done sync.WaitGroup
 	done.Go(func() {

@@ -12,6 +12,8 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func (h *history) detachedShared() string {
@@ -21,6 +23,19 @@ func (h *history) detachedShared() string {
 	h.change("db", detachData)
 	h.inPool("ceph", "h1")
 	return id
+}
+
+// unknownVMInMisconfiguredPool restores a database that predates a pool and its VM, and then creates the pool again
+// with the wrong RADOS pool.
+func (h *history) unknownVMInMisconfiguredPool() *atlas.VM {
+	backup := h.backUp()
+	h.addCeph("ceph")
+	db := h.create("db", inCeph)
+	h.restore(backup)
+	h.finding(unknown(db), "does not exist")
+	h.addCeph("ceph", func(s *poolSpec) { s.Ceph.Pool = "wrong" })
+	<-time.After(time.Minute)
+	return db
 }
 
 func (h *history) lacksKey(host, namespace string) {
@@ -80,13 +95,7 @@ func TestHostCannotKeepTheKeyOfAnImage(t *testing.T) {
 
 func TestPoolWithOtherSettingsKeepsTheKeysOfGuests(t *testing.T) {
 	inHistory(t, func(t *testing.T, h *history) {
-		backup := h.backUp()
-		h.addCeph("ceph")
-		db := h.create("db", inCeph)
-		h.restore(backup)
-		h.finding(unknown(db), "does not exist")
-		h.addCeph("ceph", func(s *poolSpec) { s.Ceph.Pool = "wrong" })
-		<-time.After(time.Minute)
+		db := h.unknownVMInMisconfiguredPool()
 		h.resolve(unknown(db), meta.ResolutionAccept)
 		<-time.After(2 * time.Minute)
 		list, err := h.Host("h1").Client().ListStorageKeys(t.Context(), "ceph", "")
@@ -152,17 +161,88 @@ func TestHostCannotClaimAnAttachment(t *testing.T) {
 
 func TestPoolWithOtherSettingsCanBeReplaced(t *testing.T) {
 	inHistory(t, func(t *testing.T, h *history) {
-		backup := h.backUp()
-		h.addCeph("ceph")
-		db := h.create("db", inCeph)
-		h.restore(backup)
-		h.finding(unknown(db), "does not exist")
-		h.addCeph("ceph", func(s *poolSpec) { s.Ceph.Pool = "wrong" })
-		<-time.After(time.Minute)
+		db := h.unknownVMInMisconfiguredPool()
 		_, err := poolKind.Delete(t.Context(), h.Store, named("ceph"))
 		h.must(err)
 		h.addCeph("ceph")
 		h.resolve(unknown(db), meta.ResolutionAccept)
+		h.ready("db")
+		h.cephHas(bootDisk("h1", db))
+	})
+}
+
+func TestHostCannotClaimALostVM(t *testing.T) {
+	for name, test := range map[string]struct {
+		edit      func(*atlasv1.VirtualMachine)
+		namespace func(*history) string
+	}{
+		"boot disk": {inCeph, func(h *history) string { return metalv1.VMNamespace(h.vm("db").Status.ID) }},
+		"volume":    {withData, func(h *history) string { return metalv1.VolumeNamespace(h.volume().Status.ID) }},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inHistory(t, func(t *testing.T, h *history) {
+				h.addCeph("ceph")
+				h.must(h.tryAddVolume("data", atlasv1.VolumeSpec{SizeMiB: 1024, StoragePool: "ceph"}))
+				db := h.create("db", test.edit)
+				spec := h.Host("h1").Spec(db.Status.ID)
+				h.removeHost("h1")
+				h.says("db", "was removed")
+
+				h.Host("h2").Seed(db.Status.ID, spec)
+				h.lacksKey("h2", test.namespace(h))
+				h.says("db", "host h2 reports the VM")
+
+				h.resolve(stored("db"), meta.ResolutionAccept)
+				wait.Until(t, "h2 has the key", func() ([]string, bool) {
+					keys := h.Host("h2").WorkingKeys()
+					return keys, slices.Contains(keys, test.namespace(h))
+				})
+			})
+		})
+	}
+}
+
+func TestWithdrawnClaimLeavesTheVMLost(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		h.addCeph("ceph")
+		db := h.create("db", inCeph)
+		h.removeHost("h1")
+		h.Host("h2").Seed(db.Status.ID, h.Host("h1").Spec(db.Status.ID))
+		h.finding(stored("db"), "host h2 reports the VM")
+		h.Host("h2").Forget(db.Status.ID)
+		h.says("db", "was removed")
+		h.delete("db")
+		h.gone("db")
+	})
+}
+
+func TestSharedDiskIsFollowedToAHostWithItsKey(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		h.addCeph("ceph")
+		h.create("db", inCeph)
+		backup := h.backUp()
+		db := h.migrate("db", "h2")
+		h.restore(backup, func() { h.SetCephFaults(atlastest.CephFaults{Down: true}) })
+		h.says("db", "waiting for storage pool ceph to confirm")
+		h.SetCephFaults(atlastest.CephFaults{})
+		h.sameVM(h.moved("db", "h2"), db)
+		h.cephHas(bootDisk("h2", db))
+	})
+}
+
+func TestRemovedHostRejoinsWithASharedDisk(t *testing.T) {
+	inHistory(t, func(t *testing.T, h *history) {
+		h.addCeph("ceph")
+		db := h.create("db", inCeph)
+		status := atlastest.Get(h.Region, atlas.Hosts, "h1").Status
+		h.removeHost("h1")
+		h.cephHas(bootDisk("-", db))
+
+		h.Host("h1").SetDown(false)
+		status.RegisteredAt = time.Now()
+		h.Update(func(tx store.Tx) error {
+			return atlas.Hosts.Create(tx, &atlas.Host{Metadata: store.Metadata{Name: "h1"}, Status: status})
+		})
 		h.ready("db")
 		h.cephHas(bootDisk("h1", db))
 	})

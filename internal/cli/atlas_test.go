@@ -18,6 +18,8 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/pools"
+	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
 	"freehold.dev/freehold/internal/testkit/bubble"
@@ -39,6 +41,7 @@ func withHosts(t *testing.T, test func(*testing.T, *shell, *atlastest.Region)) {
 		s := newShellOn(t, servertest.NewInMemory(t, func(c *server.Config) {
 			offline(c)
 			c.AgentBinary = "/proc/self/exe" // only its architecture matters
+			c.Hooks.OpenCeph = func(client ceph.Client) pools.Cluster { return region.OpenCeph(client) }
 			c.Hooks.Connect = func(h *atlas.Host) *metal.Client {
 				if h.Labels["sockets"] == "" {
 					return region.Connect(h)

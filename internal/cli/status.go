@@ -10,6 +10,7 @@ import (
 
 	"github.com/spf13/cobra"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
@@ -34,6 +35,8 @@ type overview struct {
 	AttentionTotal int       `json:"attentionTotal"`
 	// Undelivered lists the streams whose nodes store messages that need an operator.
 	Undelivered []undelivered `json:"undelivered,omitempty"`
+	// Failover predicts the effect of losing any one host.
+	Failover *atlasv1.FailoverPlan `json:"failover,omitempty"`
 }
 
 type problem struct {
@@ -58,7 +61,8 @@ func (a *app) statusCommand() *cobra.Command {
 		Use:   "status",
 		Short: "Show the server's health and an overview of its resources",
 		Long: "Show the server's health, how many resources are ready, and which need attention, with the cause\n" +
-			"and the next step. The exit status is 1 only if the server itself is degraded.",
+			"and the next step. If VMs have failover, also show whether the region can absorb the loss of any one host.\n" +
+			"The exit status is 1 only if the server itself is degraded.",
 		Args: cmdutil.MaxArgs(0),
 	}
 	output := a.FormatFlag(cmd)
@@ -75,6 +79,9 @@ func (a *app) statusCommand() *cobra.Command {
 		}
 		if err == nil {
 			o.Attention, o.AttentionTotal, err = a.listProblems(ctx, c)
+		}
+		if err == nil {
+			o.Failover, err = c.FailoverPlan(ctx, "")
 		}
 		if o.Status == "ok" && (o.AttentionTotal > 0 || err != nil) {
 			o.Status = statusAttention
@@ -188,6 +195,7 @@ func (o *overview) describe(now time.Time) string {
 		}
 		d.Table("Undelivered messages", []string{"STREAM", "CONDITION", "MESSAGE"}, rows)
 	}
+	describeFailover(d, o.Failover)
 	return d.String() + o.describeProblems(now)
 }
 

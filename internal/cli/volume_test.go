@@ -53,8 +53,8 @@ func TestVolumeCommands(t *testing.T) {
 		expect(atlasv1.VolumeDetached, "h2", 2048)
 
 		s.okLine("create storage-pool fast --wait")
-		has(t, s.okLine("migrate volume data --pool fast --wait"), "volume/data is in storage pool fast")
-		has(t, s.fails("migrate", "volume", "logs", "--pool", "fast"), "detach")
+		has(t, s.okLine("migrate volume data --storage-pool fast --wait"), "volume/data is in storage pool fast")
+		has(t, s.fails("migrate", "volume", "logs", "--storage-pool", "fast"), "detach")
 		has(t, s.okLine("migrate vm db --storage-pool fast --wait"), "virtual-machine/db has its boot disk in storage pool fast")
 		has(t, s.fails("migrate", "vm", "db", "--storage-pool", "none"), "none")
 		has(t, s.fails("migrate", "vm", "db", "--storage-pool", "local", "--to", "h1"), "cannot be combined")

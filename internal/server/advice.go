@@ -54,11 +54,12 @@ var advice = map[string]map[string]string{
 	},
 	"Host": {
 		"Unreachable": "Check that metald is running and reachable.",
+		"Fenced":      "Repair the host and start it. The fence is then lifted automatically.",
 		"Degraded":    "Fix the fault on the host. Its VMs can still be deleted.",
 		"Draining":    "Free capacity on other hosts, or fix the cause that each VM reports.",
 	},
 	"VirtualMachine": {
-		"HostUnreachable": "Bring its host back. The VM is never started elsewhere automatically.",
+		"HostUnreachable": "If it has failover, wait a minute or fix what it is waiting for. Otherwise bring its host back.",
 		"Unschedulable":   "Make it smaller, give a host what it lacks, or add a host.",
 		"VolumeNotReady":  "Fix the cause that the volume reports, or detach it.",
 		"NoAddress":       "Add addresses to the pool, or delete unused VMs.",
@@ -84,7 +85,7 @@ var advice = map[string]map[string]string{
 	},
 	"Volume": {
 		"NotRestored":     "Wait for its restore. If that has failed, restore it again or delete it.",
-		"HostUnreachable": "Bring the host back.",
+		"HostUnreachable": "Bring the host back, unless its VM is about to fail over.",
 		"Lost":            "Join its host again, or delete the volume.",
 		"Damaged":         "Repair its file on the host, or delete the volume.",
 		"Differs":         "Choose the copy to keep by resolving its difference.",

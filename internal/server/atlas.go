@@ -4,12 +4,14 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net"
 	"net/netip"
 
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
 	"freehold.dev/freehold/internal/atlas/backups"
+	"freehold.dev/freehold/internal/atlas/failover"
 	"freehold.dev/freehold/internal/atlas/hosts"
 	"freehold.dev/freehold/internal/atlas/images"
 	"freehold.dev/freehold/internal/atlas/loadbalancers"
@@ -80,19 +82,19 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 	if err := s.buildStreamNodes(); err != nil {
 		return err
 	}
-	erase, err := s.managePools(ctx)
+	storage, err := s.managePools(ctx)
 	if err != nil {
 		return err
 	}
 	machines := vms.New(vms.Config{
 		Store: s.Store, Connect: s.atlas.connect, Mesh: s.atlas.mesh, ImageSpec: s.atlas.images.ImageSpec, UserData: s.atlas.streamNodes.UserData,
-		Ownership: vmOwnership, Erase: erase,
+		Ownership: vmOwnership, Erase: storage.Erase, KeyHolders: storage.KeyHolders,
 	})
 	s.atlas.vms = machines
 	if err := errors.Join(machines.Add(s.controllers), networks.Controller{Store: s.Store}.Add(s.controllers)); err != nil {
 		return err
 	}
-	disks := volumes.New(volumes.Config{Store: s.Store, Connect: s.atlas.connect, Hold: machines.Hold, Erase: erase})
+	disks := volumes.New(volumes.Config{Store: s.Store, Connect: s.atlas.connect, Hold: machines.Hold, Erase: storage.Erase})
 	if err := disks.Add(s.controllers); err != nil {
 		return err
 	}
@@ -131,12 +133,12 @@ func (s *Server) connectHosts(ctx context.Context) {
 	}
 }
 
-// managePools adds the controllers of storage pools.
-func (s *Server) managePools(ctx context.Context) (atlas.Erase, error) {
+// managePools adds the controllers of storage pools and of failover.
+func (s *Server) managePools(ctx context.Context) (*pools.Controller, error) {
 	if err := pools.EnsureDefault(ctx, s.Store); err != nil { // the server must start even if its disk is full
 		s.Logger.WarnContext(ctx, "cannot store the built-in storage pool; it is usable, but not listed until the next start", "error", err)
 	}
-	cfg := pools.Config{Store: s.Store, Connect: s.atlas.connect, Sealer: s.rootKey, RootFS: vms.RootFS}
+	cfg := pools.Config{Store: s.Store, Connect: s.atlas.connect, Sealer: s.rootKey, RootFS: vms.RootFS, Open: s.config.Hooks.OpenCeph}
 	err := s.Store.View(ctx, func(r store.Reader) (err error) {
 		cfg.Installation, err = secrets.InstallationID(r)
 		return err
@@ -145,7 +147,8 @@ func (s *Server) managePools(ctx context.Context) (atlas.Erase, error) {
 		return nil, fmt.Errorf("read installation ID: %w", err)
 	}
 	controller := pools.New(cfg)
-	return controller.Erase, controller.Add(s.controllers)
+	fencer := failover.New(failover.Config{Store: s.Store, Connect: s.atlas.connect, Storage: controller, Logger: s.Logger})
+	return controller, errors.Join(controller.Add(s.controllers), fencer.Add(s.controllers))
 }
 
 // storeImages adds the controllers of images.
@@ -190,8 +193,26 @@ func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
 	vms.Register(api, vms.Routes{Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer})
 	vms.RegisterAddressMove(api, audited(s.Store), checkMachineAddress)
+	failover.Register(api, s.Store, s.soleAddresses)
 	s.atlas.usage.Register(api)
 	s.atlas.images.Register(api)
 	s.atlas.backups.Register(api, identityapi.Caller)
 	s.atlas.streamNodes.Register(api)
+}
+
+// soleAddresses returns the addresses of this machine, unless the server has replicas or its hosts are simulated.
+func (s *Server) soleAddresses() (addresses []netip.Addr, _ error) {
+	if s.config.DatabaseURL != "" || s.config.Hooks.Connect != nil {
+		return nil, nil
+	}
+	configured, err := net.InterfaceAddrs()
+	if err != nil {
+		return nil, fmt.Errorf("list the server's addresses: %w", err)
+	}
+	for _, a := range configured {
+		if prefix, err := netip.ParsePrefix(a.String()); err == nil {
+			addresses = append(addresses, prefix.Addr())
+		}
+	}
+	return addresses, nil
 }

@@ -14,7 +14,7 @@ import (
 
 // audited returns a store that writes an audit record for each change. The Hub API writes its own.
 func audited(s store.Store) store.Store {
-	ignored := []string{identity.Sessions.Kind.Name, atlas.HostEvidence.Kind.Name}
+	ignored := []string{identity.Sessions.Kind.Name, atlas.HostEvidence.Kind.Name, atlas.Fences.Kind.Name}
 	return audit.Recording{Caller: identityapi.Caller, Ignored: ignored, Now: time.Now}.Store(s)
 }
 

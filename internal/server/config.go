@@ -17,11 +17,13 @@ import (
 	"sigs.k8s.io/yaml"
 
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/pools"
 	cloudapi "freehold.dev/freehold/internal/cloud/api"
 	"freehold.dev/freehold/internal/cloud/provider"
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/identity/oidc"
 	"freehold.dev/freehold/internal/kernel/blob"
+	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -91,6 +93,8 @@ type Hooks struct {
 	NoCloudControllers bool
 	// Connect replaces the mutual TLS connections to hosts.
 	Connect atlas.Connect
+	// OpenCeph replaces the commands that manage Ceph clusters.
+	OpenCeph func(ceph.Client) pools.Cluster
 	// BcryptCost replaces the default cost of password hashes.
 	BcryptCost int
 }

@@ -53,7 +53,7 @@ func (s *Server) setLockTimeout() time.Duration {
 
 // storeKinds returns every kind in the server's store.
 func (s *Server) storeKinds() []store.Kind {
-	return slices.Concat(s.resources().StoreKinds(), hub.Kinds(), []store.Kind{identity.Sessions.Kind, atlas.HostEvidence.Kind})
+	return slices.Concat(s.resources().StoreKinds(), hub.Kinds(), []store.Kind{identity.Sessions.Kind, atlas.HostEvidence.Kind, atlas.Fences.Kind})
 }
 
 // kinds returns the stored kinds for maintenance commands, which run without a server.

@@ -31,6 +31,7 @@ func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
 		{"POST", "reserved-addresses", strings.Replace(own, "uid", "other", 1), 403},
 		{"POST", "vm-backups", own, 403},
 		{"GET", "vm-backup-keys", "", 403},
+		{"GET", "failover-plan", "", 403},
 		{"GET", "virtual-machines", "", 403},
 		{"GET", "virtual-machines?labelSelector=freehold.dev/owner%3Dother", "", 403},
 		{"GET", "virtual-machines/theirs", "", 404},

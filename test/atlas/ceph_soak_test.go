@@ -116,7 +116,7 @@ func TestCephFaults(t *testing.T) {
 		s.guestVolume(http.MethodDelete, "a", "data")
 		s.freehold("detach volume data --wait")
 		move := func(name string, kill func(sandbox)) {
-			s.freehold("migrate volume data --pool %s", name)
+			s.freehold("migrate volume data --storage-pool %s", name)
 			kill(s)
 			wait.Until(s, "the volume is in "+name, func() (atlasv1.VolumeStatus, bool) {
 				volume := s.volume("data")

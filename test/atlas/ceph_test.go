@@ -26,8 +26,8 @@ func startCephSandbox(t *testing.T) sandbox {
 	s.flags = []string{"--ceph"}
 	s.start()
 	s.freehold("wait host/h1 host/h2 storage-pool/ceph --for=ready")
-	s.freehold("create vm a %s --storage-pool ceph --wait", small)
-	s.freehold("create volume data --size 16Mi --pool ceph --vm a --wait")
+	s.freehold("create vm a %s --storage-pool ceph --failover --wait", small)
+	s.freehold("create volume data --size 16Mi --storage-pool ceph --vm a --wait")
 	s.guestVolume(http.MethodPut, "a", "data")
 	return s
 }
@@ -141,6 +141,12 @@ func TestCeph(t *testing.T) {
 			s.Error("the guest has not moved, or has rebooted")
 		}
 		s.noLocalDisks()
+		s.onlyKeysFor(s.vm("a").Host, boot, data)
+	})
+
+	s.run("the host dies, and the VM fails over", func(s sandbox) {
+		s.failOverAndReturn()
+		s.converged("a")
 		s.onlyKeysFor(s.vm("a").Host, boot, data)
 	})
 

@@ -35,7 +35,10 @@ type cephRig struct {
 // newCephRig boots the guest from a disk in bootPool, which may be empty.
 func newCephRig(t *testing.T, bootPool string, o cluster.Options) *cephRig {
 	c := newRegion(t).startCeph(o)
-	p := c.region.newPair()
+	return bootOnCeph(c, c.region.newPair(), bootPool)
+}
+
+func bootOnCeph(c *cephCluster, p *pair, bootPool string) *cephRig {
 	r := &cephRig{cluster: c, volumeRig: &volumeRig{chaos: &chaos{pair: p, source: p.a, destination: p.b}, used: []string{"data", "logs"}}}
 	spec := p.a.spec(p.address)
 	spec.StoragePool = bootPool
@@ -47,7 +50,7 @@ func newCephRig(t *testing.T, bootPool string, o cluster.Options) *cephRig {
 		r.cluster.grant(p.b, namespace)
 	}
 	p.a.createVolumes("logs")
-	p.a.mustVolume(p.a.atlas().CreateVolume(t.Context(), "data", metalv1.VolumeSpec{SizeMiB: volumeMiB, StoragePool: cephPool}))
+	p.a.mustVolume(p.a.atlas().CreateVolume(p.t.Context(), "data", metalv1.VolumeSpec{SizeMiB: volumeMiB, StoragePool: cephPool}))
 	p.boot(spec)
 	r.slowJournal()
 	r.attachAll()

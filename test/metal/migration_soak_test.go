@@ -74,7 +74,13 @@ func (c *chaos) mustFail(mode metalv1.MigrationMode, step string, inject func() 
 // newPairWithSmallDestination also returns a function that fills the second host's file system.
 func newPairWithSmallDestination(t *testing.T) (p *pair, fill func() (empty func())) {
 	t.Helper()
-	p = newPair(t, "--storage-reserve-mib=0")
+	return newRegion(t).newPairWithSmallDestination()
+}
+
+func (r *region) newPairWithSmallDestination() (p *pair, fill func() (empty func())) {
+	t := r.t
+	t.Helper()
+	p = r.newPair("--storage-reserve-mib=0")
 	small := p.b
 	small.stop()
 	if err := unix.Mount("tmpfs", small.base, "tmpfs", 0, "size=640m,mode=711"); err != nil {

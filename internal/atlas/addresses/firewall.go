@@ -32,7 +32,7 @@ func NetworkSpec(vm *atlas.VM, mesh netip.Prefix) metalv1.NetworkSpec {
 	n := vm.Spec.Network
 	spec := metalv1.NetworkSpec{
 		Egress: cmp.Or(metalv1.Egress(n.Egress), metalv1.EgressUplink), MeshIPv4: vm.Status.MeshIPv4,
-		PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps, ReachServer: vm.Spec.StreamNode,
+		PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps, ReachServer: vm.Spec.StreamNode, Failover: vm.Spec.Failover,
 		Firewall: firewall(n.Firewall, mesh, atlas.NetworkOf(vm.Status.MeshIPv4)),
 	}
 	if !atlas.IsRouted(vm) {

@@ -5,6 +5,7 @@ import (
 	"crypto/rand"
 	"encoding/base64"
 	"maps"
+	"net/netip"
 	"slices"
 	"strings"
 	"time"
@@ -21,8 +22,10 @@ type CephFaults struct {
 	// Down makes all commands time out, and OSDsDown those that need more than the monitors.
 	Down, OSDsDown bool
 	Full           bool
-	// ReadOnlyUsers takes away the capabilities to create and delete users.
+	// ReadOnlyUsers removes the capabilities to create and delete users.
 	ReadOnlyUsers bool
+	// IgnoreBlocks makes the monitors accept an address for the blocklist without listing it.
+	IgnoreBlocks bool
 	// ClusterID replaces the cluster's ID.
 	ClusterID string
 }
@@ -34,6 +37,20 @@ type cephCluster struct {
 	namespaces map[string]string
 	users      map[string]cephUser
 	changes    int
+
+	server   netip.Addr
+	blocked  map[netip.Addr]bool
+	watchers []*session
+	// These are keyed like namespaces.
+	disks   map[string]*sharedDisk
+	records map[string]*record
+}
+
+func newCephCluster() cephCluster {
+	return cephCluster{
+		namespaces: map[string]string{}, users: map[string]cephUser{}, server: netip.MustParseAddr("172.17.0.1"),
+		blocked: map[netip.Addr]bool{}, disks: map[string]*sharedDisk{}, records: map[string]*record{},
+	}
 }
 
 type cephUser struct {
@@ -100,6 +117,11 @@ func (c *CephClient) run(ctx context.Context, kind commandKind, f func(*cephClus
 	if kind == writeMonitors {
 		r.ceph.changes++
 	}
+	if kind >= readOSDs && r.ceph.blocked[r.ceph.server] {
+		return ceph.ErrBlocked
+	}
+	r.runGuests()
+	defer r.runGuests()
 	return f(&r.ceph)
 }
 
@@ -109,6 +131,7 @@ func (c *CephClient) path(namespace string) string { return c.client.Pool + "/" 
 func (c *CephClient) State(ctx context.Context) (state ceph.PoolState, err error) {
 	err = c.run(ctx, readMonitors, func(cluster *cephCluster) error {
 		state = ceph.PoolState{ClusterID: "cluster" + cluster.faults.ClusterID, Full: cluster.faults.Full, AllowsClones: true}
+		state.Blocked = cluster.blockedAddresses()
 		return nil
 	})
 	return state, err
@@ -149,6 +172,7 @@ func (c *CephClient) EraseNamespace(ctx context.Context, namespace string) error
 	return c.run(ctx, useNamespace, func(cluster *cephCluster) error {
 		c.checkUnused(namespace)
 		delete(cluster.namespaces, c.path(namespace))
+		delete(cluster.disks, c.path(namespace))
 		return nil
 	})
 }
@@ -210,7 +234,7 @@ func (c *CephClient) Users(ctx context.Context) (users []ceph.User, err error) {
 	err = c.run(ctx, readMonitors, func(cluster *cephCluster) error {
 		for name, u := range cluster.users {
 			if u.pool == c.client.Pool {
-				users = append(users, ceph.User{Name: name, Namespace: u.Namespace, Digest: ceph.KeyDigest(u.key)})
+				users = append(users, ceph.User{Name: name, Namespace: u.Namespace, Digest: ceph.KeyDigest(u.key), From: u.From})
 			}
 		}
 		return nil

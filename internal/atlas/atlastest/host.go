@@ -54,6 +54,9 @@ type Host struct {
 	keys                map[keyID]metalv1.StorageKeySpec
 	storageAddress      netip.Addr
 	storageFault        string
+	power               Power
+	cutFromCeph         bool
+	sessions            map[keyID]*session
 }
 
 // Fault is what happens to a request.
@@ -70,17 +73,28 @@ const (
 )
 
 // lock locks the region and does the work that is due: it advances all migrations and reconciles this
-// host's VMs.
+// host's VMs. If the region has shared disks, it does so for all hosts, and again when it unlocks.
 func (h *Host) lock() (unlock func()) {
 	h.region.mu.Lock()
 	h.region.active = slices.DeleteFunc(h.region.active, (*migration).advance)
+	h.work()
+	h.region.runGuests()
+	return func() {
+		defer h.region.mu.Unlock()
+		h.region.runGuests()
+	}
+}
+
+func (h *Host) work() {
+	if h.halted() {
+		return
+	}
 	for _, m := range h.vms {
 		h.moveDisk(m)
 		h.reconcile(m)
 		h.expireExports(m)
 	}
 	h.reconcileVolumes()
-	return h.region.mu.Unlock
 }
 
 // SetDown makes the host unreachable for the server and for other hosts. Its guests keep running.
@@ -145,7 +159,9 @@ func (h *Host) faultOf(req *http.Request) Fault {
 	}
 	h.region.mu.Lock()
 	fault, intercept := NoFault, h.intercept
-	if h.down {
+	if h.power == Frozen {
+		fault = Hang
+	} else if h.unreachable() {
 		fault = LoseRequest
 	} else if h.lose > 0 && isMutation(req) {
 		h.lose--
@@ -355,6 +371,7 @@ func (h *Host) route() {
 	h.routeExports()
 	h.routeRestores()
 	h.routeMigrations()
+	h.routeFailover()
 }
 
 // maxBody is the size of the largest request that metald accepts.

@@ -70,10 +70,10 @@ func (m *migration) copyOn(h *Host) *machine {
 
 // advance takes the next step if it is due, and reports whether the migration has ended.
 func (m *migration) advance() (ended bool) {
-	if m.Status != metalv1.MigrationRunning {
+	if m.Status != metalv1.MigrationRunning || m.destination.halted() {
 		return m.ended()
 	}
-	reachable := m.source != nil && !m.source.down && !m.destination.down
+	reachable := m.source != nil && !m.source.unreachable() && !m.destination.down
 	if reachable {
 		m.contactAt, m.Error = time.Now(), m.failure
 	} else {
@@ -201,6 +201,11 @@ func (m *migration) transfer() {
 	}
 	if !m.destination.openDisks(to) {
 		return // it waits for a key
+	}
+	for _, s := range m.source.sessions {
+		if s.vm == from && !m.source.isServed(s) {
+			return // the source cannot flush the disk
+		}
 	}
 	t := metalv1.Transfer{Sequence: 1, StartedAt: m.since.UTC(), TotalMiB: from.spec.DiskMiB}
 	if elapsed, total := time.Since(m.since), m.source.region.MigrationTime; elapsed < total {

@@ -60,7 +60,7 @@ func Kinds() []store.Kind {
 		atlas.Hosts.Kind, atlas.VMs.Kind, atlas.Images.Kind, atlas.Snapshots.Kind,
 		atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind, atlas.Migrations.Kind, atlas.HostEvidence.Kind, differences.Type.Kind,
 		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Backups.Kind, atlas.BackupPolicies.Kind, atlas.Restores.Kind, atlas.Networks.Kind,
-		atlas.LoadBalancers.Kind,
+		atlas.LoadBalancers.Kind, atlas.Fences.Kind,
 	}
 }
 
@@ -74,7 +74,7 @@ func NewRegion(t testing.TB, extra ...store.Kind) *Region {
 func NewRegionIn(t testing.TB, s store.Store) *Region {
 	return &Region{
 		Store: s, MigrationTime: 3 * time.Second, t: t, hosts: map[string]*Host{}, elected: map[string]activeInstance{},
-		ceph: cephCluster{namespaces: map[string]string{}, users: map[string]cephUser{}},
+		ceph: newCephCluster(),
 	}
 }
 
@@ -96,7 +96,7 @@ func (r *Region) NewHost(name string, capacity atlasv1.Allocation) *Host {
 		},
 		region: r, capacity: capacity, startedAt: time.Now(), mux: http.NewServeMux(),
 		vms: map[string]*machine{}, migrations: map[string]*migration{}, sources: map[string]*migration{}, fences: map[string]fence{},
-		volumes: map[string]*volume{}, features: Features(), keys: map[keyID]metalv1.StorageKeySpec{},
+		volumes: map[string]*volume{}, features: Features(), keys: map[keyID]metalv1.StorageKeySpec{}, sessions: map[keyID]*session{},
 	}
 	h.storageAddress = h.Registration.Address
 	h.route()

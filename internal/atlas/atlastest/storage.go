@@ -58,16 +58,16 @@ func (h *Host) lacksVolumeKey(pool, volume string) *metalv1.Fault {
 	return faultf(metalv1.CodeUnavailable, "this host has no key for the volume yet")
 }
 
-// openDisks creates the shared boot disk of m if necessary, and reports whether the host has the keys for all its disks.
+// openDisks creates the shared boot disk of m if necessary, and reports whether the host can open all its disks.
 func (h *Host) openDisks(m *machine) bool {
-	for _, v := range h.heldBy(m) {
-		if h.lacksVolumeKey(v.StoragePool, v.ID) != nil {
+	for id := range h.sharedDisksOf(m) {
+		if !h.mayOpen(m, id) {
 			return false
 		}
 	}
-	id := keyID{m.spec.StoragePool, metalv1.VMNamespace(m.id)}
-	if id.pool == "" || !h.hasKey(id) {
-		return id.pool == ""
+	id := m.bootKey()
+	if id.pool == "" {
+		return true
 	}
 	namespaces, digest := h.region.ceph.namespaces, m.spec.Image.RootFS.SHA256
 	disk, base := h.keys[id].Pool+"/"+id.namespace, h.keys[id].Pool+"/"+metalv1.ImageNamespace(digest)

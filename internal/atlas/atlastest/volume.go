@@ -99,7 +99,7 @@ func (v *volume) release() {
 
 func (h *Host) receive(v *volume) {
 	var from *volume
-	if v.source != nil && !v.source.down && !h.down {
+	if v.source != nil && !v.source.unreachable() && !h.down {
 		from = v.source.volumes[v.ID]
 	}
 	v.Error = h.migrationFault
@@ -226,6 +226,9 @@ func (h *Host) createVolume(req *http.Request, spec metalv1.VolumeSpec) (any, *m
 	}
 	if fault := h.fitsVolume(v.hostMiB()); fault != nil {
 		return nil, fault
+	}
+	if spec.Existing {
+		v.data = h.region.ceph.disk(h.pathOf(keyID{v.StoragePool, metalv1.VolumeNamespace(v.ID)})).data
 	}
 	h.volumes[v.ID] = v
 	return v.Volume, nil

@@ -31,7 +31,7 @@ var hostInfo = &resource.Info{
 	NoFinalizers:  true,
 	ManagedLabels: []string{atlasv1.LabelHost},
 	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs, volumes or load balancers. The VMs and volumes become Lost, and nothing is stopped."},
-	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected, atlasv1.ConditionSpaceReclaimed},
+	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected, atlasv1.ConditionSpaceReclaimed, atlasv1.ConditionFenced},
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
 		reasonSyncFailed: meta.HealthFailing, reasonMeshKeyChanged: meta.HealthFailing,
@@ -193,6 +193,16 @@ func deregister(tx store.Tx, host *atlas.Host) error {
 
 func summarize(h *atlasv1.Host, s *meta.Summary) {
 	s.Address = h.Status.Registration.Address.String()
+	if fenced := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionFenced); fenced != nil {
+		// The fence explains why the host is not Ready, and what it takes to get it back.
+		s.Health = meta.HealthFailing
+		if fenced.Reason == atlas.ReasonFenceLifting {
+			s.Health = meta.HealthWarning
+		}
+		s.Reason = atlasv1.ConditionFenced
+		s.Message = fenced.Message
+		s.Since = fenced.LastTransitionTime
+	}
 	if mesh := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionMeshConnected); mesh != nil {
 		summary.Raise(s, meta.HealthWarning, *mesh)
 	}

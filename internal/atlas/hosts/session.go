@@ -117,6 +117,10 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 			message := "the host was removed after the database was backed up; " + differences.Hint(atlas.HostReference(x.name))
 			report.Faults = append(report.Faults, metalv1.Fault{Message: message})
 		}
+		if atlas.MayHaveStaleVMs(x.host) {
+			report.VirtualMachines, report.Volumes = nil, nil
+			unknown = x.host.Status.UnknownVMs
+		}
 		x.table.observeLinks(x.host, report, time.Now())
 		x.record(ctx, unknown, reported(report, x.meshCondition(report)))
 		x.table.observe(x.name, report.VirtualMachines)

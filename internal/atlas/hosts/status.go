@@ -65,6 +65,10 @@ func reported(report *metalv1.HostReport, mesh *meta.Condition) func(*atlasv1.Ho
 				`the host's mesh key is not the one that it joined with; run "metald join" with a new token`)
 			return
 		}
+		if atlas.MayHaveStaleVMs(&atlas.Host{Status: *s}) {
+			atlas.MarkReturning(s)
+			return
+		}
 		if len(report.Faults) > 0 {
 			var messages []string
 			for _, fault := range report.Faults {

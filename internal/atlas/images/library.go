@@ -140,9 +140,9 @@ func (l *library) missing(ctx context.Context, files map[string]atlasv1.File) (n
 	return names, nil
 }
 
-// isReferenced reports whether an image or restore refers to id.
+// isReferenced reports whether an image, a restore or a VM refers to id.
 func isReferenced(r store.Reader, id string) (bool, error) {
-	for _, kind := range []store.Kind{atlas.Images.Kind, atlas.Restores.Kind} {
+	for _, kind := range []store.Kind{atlas.Images.Kind, atlas.Restores.Kind, atlas.VMs.Kind} {
 		list, err := r.List(store.Query{Kind: kind.Name, Index: atlas.ByBlob, Value: id, Limit: 1})
 		if err != nil {
 			return false, fmt.Errorf("find the users of blob %s: %w", id, err)

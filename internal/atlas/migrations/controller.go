@@ -95,12 +95,28 @@ func load(r store.Reader, name string) (s state, err error) {
 	if status.Phase == atlasv1.MigrationPending && s.vm != nil {
 		source = s.vm.Status.Host
 	}
-	s.source, err = atlas.Lookup(r, atlas.Hosts, source)
+	s.source, err = s.lookupHost(r, source)
 	if err != nil {
 		return s, err
 	}
-	s.destination, err = atlas.Lookup(r, atlas.Hosts, cmp.Or(status.Destination, s.migration.Spec.Host))
+	s.destination, err = s.lookupHost(r, cmp.Or(status.Destination, s.migration.Spec.Host))
 	return s, err
+}
+
+// lookupHost returns nil if the named host has been removed, or has been fenced off from the VM's disks. It updates
+// s.fenced and s.unfenced.
+func (s *state) lookupHost(r store.Reader, name string) (*atlas.Host, error) {
+	fenced, err := atlas.IsStaleCopy(r, name, s.migration.Status.VirtualMachineID)
+	if err != nil || fenced {
+		s.fenced = true
+		return nil, err
+	}
+	host, err := atlas.Lookup(r, atlas.Hosts, name)
+	failsOver := s.vm != nil && s.vm.Spec.Failover && !s.vm.Deleting()
+	if host == nil && failsOver {
+		s.unfenced = name
+	}
+	return host, err
 }
 
 func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Result, error) {
@@ -137,6 +153,9 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		return reconcile.Result{After: waitPoll}, c.Store.Update(ctx, func(tx store.Tx) error { return c.pending(tx, name) })
 	}
 
+	if s.unfenced != "" {
+		return reconcile.Result{After: errorPoll}, c.save(ctx, s, awaitFence(s))
+	}
 	resp := c.send(ctx, s, s.first())
 	p := decide(s, resp, time.Now())
 	if p.send != none {
@@ -192,9 +211,9 @@ func (s state) obsolete() (reason, message string) {
 	case immovable(vm) != "":
 		return reasonFailed, "the VM " + immovable(vm)
 	case s.source == nil:
-		return reasonHostLost, fmt.Sprintf("host %s was removed", vm.Status.Host)
+		return reasonHostLost, s.describeLoss(vm.Status.Host)
 	case m.Spec.Host != "" && s.destination == nil:
-		return reasonHostLost, fmt.Sprintf("host %s was removed", m.Spec.Host)
+		return reasonHostLost, s.describeLoss(m.Spec.Host)
 	case m.Spec.Host == vm.Status.Host:
 		return reasonFailed, "the VM is already on host " + m.Spec.Host
 	case why == atlasv1.ReasonDrain && !s.source.Spec.Drain:

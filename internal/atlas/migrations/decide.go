@@ -53,6 +53,10 @@ type state struct {
 	// These are nil if they no longer exist.
 	vm                  *atlas.VM
 	source, destination *atlas.Host
+	// fenced is set if one of the hosts is nil because it is fenced.
+	fenced bool
+	// unfenced is a removed host that has yet to be fenced off from the disks of a VM with spec.failover, or "".
+	unfenced string
 	// rebootBlocker, if set, is why an automatic cold migration must not shut the guest down.
 	rebootBlocker string
 	// tooEarly and disputed are set if the migration is part of a drain that is not confirmed yet, or that
@@ -94,6 +98,21 @@ func (s state) switched() bool {
 	return s.vm != nil && s.vm.Status.Host == s.migration.Status.Destination
 }
 
+func (s state) describeLoss(host string) string {
+	if s.fenced {
+		return fmt.Sprintf("host %s was fenced", host)
+	}
+	return fmt.Sprintf("host %s was removed", host)
+}
+
+// describeFate says what becomes of a VM that only a lost host has.
+func (s state) describeFate() string {
+	if s.vm != nil && s.vm.Spec.Failover {
+		return "the VM fails over"
+	}
+	return "the VM is lost"
+}
+
 // cancellation returns why the migration should be rolled back, or "".
 func (s state) cancellation() string {
 	switch {
@@ -107,6 +126,15 @@ func (s state) cancellation() string {
 	return ""
 }
 
+// awaitFence keeps the migration from ending while the guest may be running on a removed host.
+func awaitFence(s state) plan {
+	p := plan{status: s.migration.Status}
+	p.status.Conditions = slices.Clone(p.status.Conditions)
+	message := fmt.Sprintf("waiting for the removed host %s to be fenced; if that fails, power it off and unset spec.failover of the VM", s.unfenced)
+	report(&p.status, p.status.Phase, message)
+	return p
+}
+
 // decide returns the next step of a migration, given a host's response to the last request.
 func decide(s state, r response, now time.Time) plan {
 	p := plan{status: s.migration.Status, poll: errorPoll}
@@ -114,7 +142,7 @@ func decide(s state, r response, now time.Time) plan {
 	status, code := &p.status, metal.ErrorCode(r.err)
 	switch missing := r.to == get && code == metalv1.CodeNotFound; {
 	case r.to == none:
-		fail(status, reasonHostLost, fmt.Sprintf("hosts %s and %s were both removed", status.Source, status.Destination))
+		fail(status, reasonHostLost, fmt.Sprintf("hosts %s and %s were both removed or fenced", status.Source, status.Destination))
 	case r.to == reclaim:
 		p.reclaimed(s, r.err)
 	case r.to == withdraw:
@@ -122,7 +150,7 @@ func decide(s state, r response, now time.Time) plan {
 	case r.err == nil:
 		p.follow(s, r.migration, now)
 	case missing && s.source == nil:
-		fail(status, reasonHostLost, fmt.Sprintf("host %s was removed", status.Source))
+		fail(status, reasonHostLost, s.describeLoss(status.Source))
 	case missing && s.switched(): // the destination has lost its data, or its record has expired
 		p.send = reclaim
 	case missing && s.disputed:
@@ -176,7 +204,7 @@ func (p *plan) withdrawn(s state, err error) {
 // reclaimed handles the source's response to a forced abort.
 func (p *plan) reclaimed(s state, err error) {
 	status, code := &p.status, metal.ErrorCode(err)
-	lost := fmt.Sprintf("host %s was removed or has lost the migration", status.Destination)
+	lost := s.describeLoss(status.Destination) + " or has lost the migration"
 	// NotFound is ambiguous: the source was never locked, or it deleted its copy and the record has
 	// since expired. After the switch, it can only be the latter.
 	deleted := code == metalv1.CodeConflict || (code == metalv1.CodeNotFound && s.switched())
@@ -186,7 +214,7 @@ func (p *plan) reclaimed(s state, err error) {
 		report(status, atlasv1.MigrationCompleted, "")
 	case deleted:
 		p.host = status.Destination
-		fail(status, reasonHostLost, fmt.Sprintf("%s after host %s had deleted its copy; the VM is lost", lost, status.Source))
+		fail(status, reasonHostLost, fmt.Sprintf("%s after host %s had deleted its copy; %s", lost, status.Source, s.describeFate()))
 	case err == nil || code == metalv1.CodeNotFound:
 		p.host = status.Source
 		fail(status, reasonHostLost, fmt.Sprintf("%s; the VM is on host %s, without anything that it wrote to local disks on host %s", lost, status.Source, status.Destination))
@@ -280,7 +308,7 @@ func (p *plan) rolledBack(s state, m *metalv1.Migration, now time.Time) {
 	p.host, status.DowntimeMS = status.Source, 0
 	switch canceled := s.cancellation(); {
 	case s.source == nil:
-		fail(status, reasonHostLost, fmt.Sprintf("host %s was removed before the VM had moved; the VM is lost", status.Source))
+		fail(status, reasonHostLost, fmt.Sprintf("%s before the VM had moved; %s", s.describeLoss(status.Source), s.describeFate()))
 	case canceled != "":
 		fail(status, reasonCanceled, canceled)
 	case shouldRetryCold(s.migration, fault):

@@ -139,6 +139,8 @@ func immovable(vm *atlas.VM) string {
 		return "is being deleted"
 	case vm.Status.State == atlasv1.StateLost:
 		return fmt.Sprintf(`is lost; see "freehold describe vm %s"`, vm.Name)
+	case atlas.AwaitsRecovery(vm):
+		return "is failing over"
 	case vm.Status.Host == "":
 		return "has not been placed on a host yet"
 	}

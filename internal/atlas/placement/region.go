@@ -2,6 +2,7 @@ package placement
 
 import (
 	"fmt"
+	"maps"
 	"slices"
 	"strings"
 
@@ -18,6 +19,7 @@ type Region struct {
 	reader store.Reader
 	hosts  []Host // sorted by name
 	groups map[string]map[string]Members
+	origin *Region // the region that a trial was copied from, or nil
 }
 
 // Load reads the hosts. The result is valid as long as r is.
@@ -33,6 +35,15 @@ func Load(r store.Reader) (*Region, error) {
 			Capacity: h.Status.Capacity, Allocated: h.Status.Allocated, Features: h.Status.Features,
 		}
 	}
+	fences, err := r.List(store.Query{Kind: atlas.Fences.Kind.Name})
+	if err != nil {
+		return nil, fmt.Errorf("list fences: %w", err)
+	}
+	for _, fence := range fences.Objects {
+		if i, found := region.find(fence.Name); found {
+			region.hosts[i].Unavailable = "fenced"
+		}
+	}
 	evidence, _, err := atlas.HostEvidence.List(r, store.Query{})
 	if err != nil {
 		return nil, err
@@ -43,6 +54,11 @@ func Load(r store.Reader) (*Region, error) {
 		}
 	}
 	return region, nil
+}
+
+// Trial returns a copy of r whose placements do not affect r. The trials of one Region read each group only once.
+func (r *Region) Trial() *Region {
+	return &Region{reader: r.reader, hosts: slices.Clone(r.hosts), groups: map[string]map[string]Members{}, origin: r}
 }
 
 func unavailable(h *atlas.Host) string {
@@ -154,6 +170,14 @@ func addMember(group map[string]Members, host string, vm *atlas.VM) {
 func (r *Region) group(name string) (map[string]Members, error) {
 	if group, loaded := r.groups[name]; loaded || name == "" {
 		return group, nil
+	}
+	if r.origin != nil {
+		group, err := r.origin.group(name)
+		if err != nil {
+			return nil, err
+		}
+		r.groups[name] = maps.Clone(group)
+		return r.groups[name], nil
 	}
 	vms, err := atlas.FindVMs(r.reader, atlas.BySpec, atlas.Reference("group", name))
 	if err != nil {

@@ -7,6 +7,7 @@ import (
 	"errors"
 	"fmt"
 	"maps"
+	"net/netip"
 	"slices"
 	"sync"
 	"time"
@@ -35,6 +36,15 @@ type Cluster interface {
 	Users(ctx context.Context) ([]ceph.User, error)
 	EnsureUser(ctx context.Context, name string, access ceph.Access) (key string, _ error)
 	RemoveUser(ctx context.Context, name string) error
+
+	StatObject(ctx context.Context, namespace, name string) error
+	RemoveObject(ctx context.Context, namespace, name string) error
+
+	LocalAddress() netip.Addr
+	Watchers(ctx context.Context, namespace string) ([]netip.Addr, error)
+	Block(ctx context.Context, a netip.Addr) error
+	Unblock(ctx context.Context, a netip.Addr) error
+	Evict(ctx context.Context, namespace string, addresses []netip.Addr) (others []netip.Addr, _ error)
 }
 
 // Config configures a [Controller].
@@ -42,7 +52,7 @@ type Config struct {
 	Store   store.Store
 	Connect atlas.Connect
 	Sealer  Sealer
-	// Installation tells this server's Ceph users from those of others. It must not contain a dot.
+	// Installation distinguishes this server's Ceph users from those of others. It must not contain a dot.
 	Installation string
 	// RootFS returns the digest of the file from which a VM's boot disk is created, or "" if it is not known.
 	RootFS func(store.Reader, *atlas.VM) (string, error)
@@ -81,6 +91,10 @@ type poolState struct {
 	faults map[string]string
 	// denied is set for a host whose keys Ceph has refused to create or delete.
 	denied map[string]bool
+	// addresses has the address from which each host last said that it reaches Ceph, by the host's UID.
+	addresses map[string]netip.Addr
+	// blocked has the addresses that Ceph blocks.
+	blocked []netip.Addr
 	// granting has the namespaces for which each host may be getting a key right now.
 	granting map[string][]string
 }
@@ -176,7 +190,9 @@ func (c *Controller) open(ctx context.Context, name string) (*openPool, error) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	if c.states[p.UID] == nil {
-		c.states[p.UID] = &poolState{name: name, faults: map[string]string{}, denied: map[string]bool{}, granting: map[string][]string{}}
+		c.states[p.UID] = &poolState{
+			name: name, faults: map[string]string{}, denied: map[string]bool{}, granting: map[string][]string{}, addresses: map[string]netip.Addr{},
+		}
 	}
 	return &openPool{Controller: c, pool: p, info: info, state: c.states[p.UID], cluster: c.cfg.Open(client)}, nil
 }

@@ -1,5 +1,5 @@
 // Package pools defines the StoragePool kind. Its controller probes the pools that are in a Ceph cluster,
-// gives each host the keys for its disks, and erases the disks that the controllers of VMs and volumes give up.
+// gives each host the keys for its disks, and erases the disks that the controllers of VMs and volumes release.
 package pools
 
 import (

@@ -112,7 +112,13 @@ func (c *Controller) tryErase(ctx context.Context, pool, namespace string) (wait
 	if s.info.Full {
 		return "", cmp.Or(s.cluster.DiscardData(ctx, namespace), ceph.ErrFull)
 	}
-	return "", s.cluster.EraseNamespace(ctx, namespace)
+	if err := s.cluster.EraseNamespace(ctx, namespace); err != nil {
+		return "", err
+	}
+	if !strings.HasPrefix(namespace, metalv1.VMNamespacePrefix) {
+		return "", nil
+	}
+	return "", s.cluster.RemoveObject(ctx, namespace, metalv1.RecordObject)
 }
 
 // checkNoKeys returns "" if the pool is usable, and Ceph confirms that nobody has a key for the namespace.
@@ -134,7 +140,7 @@ func (s *openPool) checkNoKeys(ctx context.Context, namespace string) (waitingFo
 func awaitPool(pool string) string { return "waiting for storage pool " + pool }
 
 func awaitKey(host string) string {
-	return fmt.Sprintf(`waiting for host %s to give up its key; if this lasts, check that host and "freehold get differences"`, host)
+	return fmt.Sprintf(`waiting for host %s to release its key; if this lasts, check that host and "freehold get differences"`, host)
 }
 
 func (s *openPool) grantingTo(namespace string) (host string) {

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -22,6 +23,9 @@ const (
 	hostTimeout = 8 * time.Second
 	// keyPoll is how often a host's keys are checked while they depend on something that causes no event.
 	keyPoll = 5 * time.Second
+	// keyBatch is how many keys of a host change at once. Ceph's monitors commit only about once a second, and
+	// a failover needs many keys within [atlas.KeyPatience].
+	keyBatch = 8
 )
 
 // keyRun is one reconcile of the keys of one host for one pool.
@@ -42,6 +46,26 @@ func (c *Controller) reconcileKeys(ctx context.Context, key string) (reconcile.R
 	revokeErr := s.revokeImporters(ctx, hostName)
 	result, err := s.updateKeys(ctx, hostName)
 	return result, cmp.Or(err, reconcile.Expected(revokeErr))
+}
+
+// KeyHolders returns the hosts for which this installation has a Ceph user with access to a namespace. known is false
+// until the pool's users have been listed. It does not block.
+func (c *Controller) KeyHolders(pool, namespace string) (hosts []string, known bool) {
+	c.mu.Lock()
+	defer c.mu.Unlock()
+	for _, state := range c.states {
+		if state.name != pool || state.users == nil {
+			continue
+		}
+		known = true
+		for _, u := range state.users {
+			h, _ := holderOf(u.Name)
+			if u.Namespace == namespace && h.installation == c.cfg.Installation {
+				hosts = append(hosts, h.host)
+			}
+		}
+	}
+	return hosts, known
 }
 
 // revokeImporters revokes the host's users for the images that have been imported, whether or not it responds. They
@@ -94,6 +118,9 @@ func (r *keyRun) reconcile(ctx context.Context) (reconcile.Result, error) {
 	if facts.has == nil || r.unusable() != "" {
 		return reconcile.Result{}, err
 	}
+	if r.isBlocked(facts.has.Address) {
+		return reconcile.Result{}, nil // a new key would hide that the host has been evicted from a disk
+	}
 	var images []string
 	err = r.cfg.Store.View(ctx, func(view store.Reader) (err error) {
 		facts.wanted, images, err = r.needs(view)
@@ -116,6 +143,9 @@ func (r *keyRun) reconcile(ctx context.Context) (reconcile.Result, error) {
 	plan := planKeys(facts)
 	err = r.carryOut(ctx, facts, plan)
 	r.setDenied(errors.Is(err, ceph.ErrDenied))
+	if err == nil && facts.has.Address.IsValid() {
+		err = r.forgetFormerAddresses(ctx)
+	}
 	if err != nil {
 		return reconcile.Result{}, err
 	}
@@ -141,6 +171,8 @@ func (r *keyRun) listKeys(ctx context.Context, monitor string) (*metalv1.Storage
 		fault = fmt.Sprintf("%.300s", list.Fault)
 	case !list.Address.IsValid():
 		fault = "no route to the monitor " + monitor
+	case r.isBlocked(list.Address):
+		fault = describeBlocked(list.Address)
 	default:
 		if i := slices.IndexFunc(list.Keys, func(k metalv1.StorageKey) bool { return isElsewhere(k, r.pool.Spec.Ceph.Pool) }); i >= 0 {
 			fault = fmt.Sprintf("its disks are in the RADOS pool %.200q; delete the storage pool, and create it again with that", list.Keys[i].Pool)
@@ -149,6 +181,9 @@ func (r *keyRun) listKeys(ctx context.Context, monitor string) (*metalv1.Storage
 	r.mu.Lock()
 	last, asked := r.state.faults[r.host.Name]
 	r.state.faults[r.host.Name] = fault
+	if list != nil {
+		r.state.addresses[r.host.UID] = list.Address
+	}
 	r.mu.Unlock()
 	if !asked || fault != last {
 		r.wake(probeController, r.pool.Name)
@@ -190,7 +225,7 @@ func (r *keyRun) needs(view store.Reader) (disks, images []string, _ error) {
 			return nil, nil, err
 		}
 		attached = append(attached, names...)
-		leaving := vm.Deleting() && vm.Status.Migration == ""
+		leaving := vm.Deleting() && vm.Status.Migration == "" && !atlas.AwaitsRecovery(vm)
 		erasing := vm.Status.FormerStoragePool == r.pool.Name
 		if vm.Spec.StoragePool != r.pool.Name || leaving || erasing {
 			continue
@@ -245,20 +280,16 @@ func (s *openPool) hasBase(ctx context.Context, namespace string) (bool, error) 
 func (r *keyRun) carryOut(ctx context.Context, f *keyFacts, plan keyPlan) error {
 	var errs []error
 	var failed []string
-	for _, namespace := range slices.Concat(plan.grant, plan.drop) {
-		var err error
-		if slices.Contains(plan.grant, namespace) {
-			err = r.grant(ctx, f, namespace)
-		} else {
-			err = r.drop(ctx, namespace)
+	for batch := range slices.Chunk(slices.Concat(plan.grant, plan.drop), keyBatch) {
+		for i, err := range r.changeKeys(ctx, f, plan, batch) {
+			if err != nil {
+				errs = append(errs, fmt.Errorf("namespace %s: %w", batch[i], err))
+				failed = append(failed, batch[i])
+			}
 		}
-		if err == nil {
-			continue
-		}
-		errs = append(errs, fmt.Errorf("namespace %s: %w", namespace, err))
-		failed = append(failed, namespace)
+		err := errors.Join(errs...)
 		if errors.Is(err, ceph.ErrUnavailable) || errors.Is(err, context.DeadlineExceeded) || metal.ErrorCode(err) == metalv1.CodeStaleFence {
-			return errors.Join(errs...) // the others would fail too, and slowly
+			return err // the others would fail too, and slowly
 		}
 	}
 	for _, u := range f.users {
@@ -272,6 +303,23 @@ func (r *keyRun) carryOut(ctx context.Context, f *keyFacts, plan keyPlan) error 
 	return errors.Join(errs...)
 }
 
+// changeKeys grants or drops the keys of the namespaces concurrently, and returns the result for each.
+func (r *keyRun) changeKeys(ctx context.Context, f *keyFacts, plan keyPlan, namespaces []string) []error {
+	errs := make([]error, len(namespaces))
+	var changes sync.WaitGroup
+	for i, namespace := range namespaces {
+		changes.Go(func() {
+			if slices.Contains(plan.grant, namespace) {
+				errs[i] = r.grant(ctx, f, namespace)
+			} else {
+				errs[i] = r.drop(ctx, namespace)
+			}
+		})
+	}
+	changes.Wait()
+	return errs
+}
+
 func (r *keyRun) grant(ctx context.Context, f *keyFacts, namespace string) error {
 	if err := r.ensureNamespace(ctx, namespace); err != nil {
 		return fmt.Errorf("create the namespace: %w", err)
@@ -283,7 +331,7 @@ func (r *keyRun) grant(ctx context.Context, f *keyFacts, namespace string) error
 		return fmt.Errorf("create the Ceph user: %w", err)
 	}
 	r.mu.Lock()
-	r.state.users[user] = ceph.User{Name: user, Namespace: namespace, Digest: ceph.KeyDigest(secret)}
+	r.state.users[user] = ceph.User{Name: user, Namespace: namespace, Digest: ceph.KeyDigest(secret), From: access.From.Unmap().WithZone("")}
 	r.mu.Unlock()
 
 	ctx, cancel := context.WithTimeout(ctx, hostTimeout)
@@ -336,7 +384,7 @@ func (s *openPool) revokeRemoved(ctx context.Context, host string) error {
 		if h.installation != s.cfg.Installation || h.host != host || h.joined > removedAt.Unix() {
 			continue
 		}
-		if err := s.revoke(ctx, u.Name); err != nil {
+		if err := s.revokeUnseen(ctx, host, u); err != nil {
 			return err
 		}
 	}

@@ -19,7 +19,7 @@ const userPrefix = "freehold."
 // host was given which key, even if the database has lost that.
 type holder struct {
 	installation, storagePool, host string
-	// joined is when the host joined, in Unix seconds. It tells a removed host from a later one of the same name.
+	// joined is when the host joined, in Unix seconds. It distinguishes a removed host from a later one of the same name.
 	joined int64
 }
 
@@ -120,5 +120,7 @@ func isElsewhere(key metalv1.StorageKey, pool string) bool { return key.InUse &&
 // isGenuine reports whether Ceph confirms that the host was given key. A host's word alone proves nothing.
 func (f *keyFacts) isGenuine(key metalv1.StorageKey) bool {
 	h, _ := holderOf(key.User)
-	return h.host == f.host && slices.Contains(f.users, ceph.User{Name: key.User, Namespace: key.Namespace, Digest: key.Digest})
+	return h.host == f.host && slices.ContainsFunc(f.users, func(u ceph.User) bool {
+		return u.Name == key.User && u.Namespace == key.Namespace && u.Digest == key.Digest
+	})
 }

@@ -124,6 +124,9 @@ func (s *openPool) examine(ctx context.Context, result *probeResult, unproven bo
 		return stalled(reasonOldClients, `the cluster admits clients that are too old for cloned disks; run "ceph osd set-require-min-compat-client mimic"`)
 	}
 	result.clusterID = state.ClusterID
+	if s.setBlocked(state.Blocked) {
+		result.auditedAt = time.Time{} // the audit updates the faults of hosts
+	}
 	if _, err := s.cluster.Namespaces(ctx); errors.Is(err, ceph.ErrUnavailable) {
 		message := fmt.Sprintf(`the monitors respond, but the OSDs of pool %s do not; see "ceph status"`, spec.Pool)
 		return condition{reason: atlas.ReasonPoolNotServing, message: message}
@@ -133,6 +136,10 @@ func (s *openPool) examine(ctx context.Context, result *probeResult, unproven bo
 	if unproven {
 		if err := s.tryGrant(ctx, state.Full); err != nil {
 			return s.explain(err, "create and remove namespaces and users")
+		}
+		// Test the command on an address that no client has. It requires Ceph 16.2.11.
+		if err := s.cluster.Unblock(ctx, netip.IPv4Unspecified()); err != nil {
+			return s.explain(err, `run "ceph osd blocklist range"`)
 		}
 	}
 	if unproven || time.Since(result.auditedAt) >= auditInterval {
@@ -174,9 +181,12 @@ func (s *openPool) explain(err error, operation string) condition {
 	spec := s.pool.Spec.Ceph
 	switch {
 	case errors.Is(err, ceph.ErrNotInstalled):
-		return stalled(reasonNotInstalled, "the server lacks the commands ceph and rbd; install the package ceph-common on it")
+		return stalled(reasonNotInstalled, "the server lacks Ceph's commands; install the package ceph-common on it or, "+
+			`in a container, add that to the image as the guide "Use Ceph" shows`)
 	case errors.Is(err, ceph.ErrDenied):
 		return stalled(reasonDenied, "Ceph does not let the user %s %s; check spec.ceph.user, spec.ceph.key and the user's capabilities", spec.User, operation)
+	case errors.Is(err, ceph.ErrBlocked):
+		return condition{reason: reasonDenied, message: "the server is on a fenced host: " + describeBlocked(s.cluster.LocalAddress())}
 	case errors.Is(err, ceph.ErrUnavailable):
 		message := fmt.Sprintf("the Ceph cluster at %s does not respond; check that it is up, and that the server can reach it", strings.Join(monitorsOf(spec), ", "))
 		return condition{reason: atlas.ReasonPoolUnreachable, message: message}

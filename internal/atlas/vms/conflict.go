@@ -22,7 +22,9 @@ func (r *run) resolveConflict(ctx context.Context, fault *metalv1.Fault) (verdic
 		return inProgress(r.vm), nil
 	}
 	hasProcess := r.vm.Status.State == atlasv1.StateRunning || r.vm.Status.State == atlasv1.StatePaused
-	if hasProcess && !r.vm.Status.AddressUnused {
+	// During a failover, the other machine may be the VM's former host.
+	failingOver := r.vm.Status.Failover != nil && r.vm.Status.StartedAt.Before(r.vm.Status.Failover.At)
+	if (hasProcess || failingOver) && !r.vm.Status.AddressUnused {
 		return waiting(paceFast, reasonAddressInUse, "host %s: %s; the VM keeps the address, but may be unreachable until you remove it from that machine",
 			r.vm.Status.Host, fault.Message), nil
 	}

@@ -30,6 +30,9 @@ type Config struct {
 	UserData func(ctx context.Context, vm *atlas.VM, host *atlas.Host) ([]byte, error)
 	// Erase erases the disk of a deleted VM in a shared storage pool.
 	Erase atlas.Erase
+	// KeyHolders returns the hosts that have been given a key for a namespace of a shared storage pool, and
+	// whether that is known yet. It must not block.
+	KeyHolders func(pool, namespace string) (hosts []string, known bool)
 	// Ownership, if set, returns why only the object that a VM belongs to may delete it, or "". It is
 	// called inside transactions, also for VMs that are not stored.
 	Ownership func(ctx context.Context, r store.Reader, vm *atlas.VM) (string, error)

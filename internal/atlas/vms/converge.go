@@ -39,6 +39,9 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM, pool atlas.Pool) (
 		deferred *volumes.Wait
 	)
 	observe(vm, seen)
+	if err := r.keepKernel(ctx, &seen.Desired); err != nil {
+		return v, err
+	}
 	devices, err := r.loadDevices(ctx, &seen.Desired)
 	if err != nil {
 		return v, err

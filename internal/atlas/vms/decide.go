@@ -192,7 +192,8 @@ func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, devic
 func equalNetworks(a, b metalv1.NetworkSpec) bool {
 	sameAddresses := a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6
 	sameRates := a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps
-	return a.Egress == b.Egress && a.ReachServer == b.ReachServer && sameAddresses && sameRates && equalFirewalls(a.Firewall, b.Firewall)
+	sameOptions := a.Egress == b.Egress && a.ReachServer == b.ReachServer && a.Failover == b.Failover
+	return sameOptions && sameAddresses && sameRates && equalFirewalls(a.Firewall, b.Firewall)
 }
 
 func equalFirewalls(a, b metalv1.Firewall) bool {

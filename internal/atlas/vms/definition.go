@@ -49,14 +49,15 @@ func Definition(mesh netip.Prefix) *resource.Definition[atlasv1.VirtualMachineSp
 			Verbs:              []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbPatch, meta.VerbDelete},
 			RevealRole:         rest.Edit,
 			Finalizers:         []string{atlasv1.Finalizer},
-			Conditions:         []string{atlasv1.ConditionEnrolled},
+			Conditions:         []string{atlasv1.ConditionEnrolled, atlasv1.ConditionFailedOver},
 			ManagedAnnotations: []string{atlasv1.AnnotationID, atlasv1.AnnotationSSHKeysFrom, atlasv1.AnnotationAwaitsRestore},
 			IgnoredAnnotations: []string{atlasv1.AnnotationSSHKeysFrom},
 			Health: summary.Rules{
 				reasonHostUnreachable: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonUnschedulable: meta.HealthFailing,
 				reasonAddressInUse: meta.HealthFailing, reasonPoolNotReady: meta.HealthFailing,
-				reasonRestartRequired: meta.HealthWarning,
-				reasonSSHKeysPending:  meta.HealthWarning,
+				atlasv1.ReasonFailingOver: meta.HealthWarning,
+				reasonRestartRequired:     meta.HealthWarning,
+				reasonSSHKeysPending:      meta.HealthWarning,
 			},
 			Columns: []meta.Column{
 				{Name: "STATE", JSONPath: "{.status.state}", Default: string(atlasv1.StatePending)},

@@ -2,7 +2,6 @@ package vms
 
 import (
 	"context"
-	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
@@ -32,8 +31,8 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 	if err != nil {
 		return verdict{}, err
 	}
-	if err := r.follow(ctx, found); err != nil {
-		return verdict{}, err
+	if v, err := r.follow(ctx, found); err != nil || v.reason != "" {
+		return v, err
 	}
 	if v, err := r.awaitUnknownHosts(ctx); err != nil || v.reason != "" {
 		return v, err
@@ -52,7 +51,7 @@ func (r *run) missing(ctx context.Context) (verdict, error) {
 		if s.SharedDisk {
 			v.message += "; until then, its disk is intact in storage pool " + r.vm.Spec.StoragePool
 		}
-		return v, r.clearDifference(ctx)
+		return withFailover(r.vm, v, "was removed"), r.clearDifference(ctx)
 	case r.relocating():
 		return verdict{}, r.updateAndRequeue(ctx, finishRelocation)
 	case s.ID != "":
@@ -77,36 +76,4 @@ func (r *run) awaitUnknownHosts(ctx context.Context) (verdict, error) {
 	}
 	r.vm.Status.State = atlasv1.StateUnknown
 	return waiting(paceFast, reasonHostUnreachable, "host %s does not have the VM, and %s", r.vm.Status.Host, unaccounted), r.clearDifference(ctx)
-}
-
-// follow reassigns a missing VM to another host that has it. That is necessary after the server was
-// restored from a backup that predates a migration. It returns errSuperseded if it reassigned the VM,
-// and nil if there is no such host.
-func (r *run) follow(ctx context.Context, found copies) error {
-	name := found.live()
-	// A locked copy is better than none, except for a deletion, which its host would refuse.
-	if name == "" && len(found) == 1 && !r.vm.Deleting() {
-		name = found.hosts()[0]
-	}
-	seen := found[name]
-	if seen == nil {
-		return nil
-	}
-	return r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
-		host, err := atlas.Hosts.Get(tx, name)
-		if err != nil {
-			return err
-		}
-		host.Status.UnknownVMs = slices.DeleteFunc(host.Status.UnknownVMs, func(u atlasv1.UnknownVM) bool { return u.ID == r.id })
-		if vm.Status.Host == "" {
-			vm.Status.Restarts = vm.Spec.Restarts // as at its placement
-		}
-		vm.Status.Host = name
-		vm.Status.ID = r.id
-		vm.Status.Reservations = nil
-		vm.Status.SharedDisk = seen.Desired.StoragePool != ""
-		vm.Status.LastMigrationID = "" // if that migration still locks this copy, it is stale and must stay locked
-		atlas.Reserve(vm, name, atlas.SizeOf(&seen.Desired))
-		return atlas.SaveHost(tx, host)
-	})
 }

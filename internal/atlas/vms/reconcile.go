@@ -177,15 +177,21 @@ func (r *run) lastVerdict() verdict {
 // step does what can be done now, and returns the VM's readiness.
 func (r *run) step(ctx context.Context) (verdict, error) {
 	s := &r.vm.Status
+	if r.client != nil {
+		atlas.RemoveCondition(&s.Readiness, atlasv1.ConditionFailedOver)
+	}
 	switch {
 	case r.host != nil && r.client == nil:
 		s.State = atlasv1.StateUnknown
-		return waiting(paceIdle, reasonHostUnreachable,
-			`host %[1]s is unreachable, and the VM may still be running there; if the host is permanently lost, power it off and run "freehold delete host %[1]s --force"`, s.Host), nil
+		v := waiting(paceIdle, reasonHostUnreachable,
+			`host %[1]s is unreachable, and the VM may still be running there; if the host is permanently lost, power it off and run "freehold delete host %[1]s --force"`, s.Host)
+		return withFailover(r.vm, v, "is unreachable"), nil
 	case s.Migration != "":
 		return r.migrating(ctx)
 	case r.host == nil:
 		return r.missing(ctx)
+	case atlas.AwaitsRecovery(r.vm):
+		return r.recover(ctx)
 	}
 	seen, err := fromHost(r.client.GetVM(ctx, r.id))
 	switch {

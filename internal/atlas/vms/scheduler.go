@@ -45,7 +45,7 @@ func schedulerSources() []reconcile.Source {
 	}
 	for _, kind := range []store.Kind{
 		atlas.Hosts.Kind, atlas.HostEvidence.Kind, atlas.Images.Kind, atlas.Restores.Kind, atlas.AddressPools.Kind, atlas.ReservedAddresses.Kind,
-		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Networks.Kind,
+		atlas.Volumes.Kind, atlas.StoragePools.Kind, atlas.Networks.Kind, atlas.Fences.Kind,
 	} {
 		sources = append(sources, reconcile.Source{Query: store.Query{Kind: kind.Name}, Keys: always})
 	}

@@ -61,7 +61,11 @@ func validate(c *change, mesh netip.Prefix) (field.ErrorList, error) {
 	if warning := describeBypass(s); warning != "" {
 		c.Warnings = append(c.Warnings, warning)
 	}
-	errs := slices.Concat(validateSpec(s), volumeErrs, deviceErrs, addresses.ValidateFirewall(c.New, mesh))
+	failoverErrs, err := validateFailover(c.Tx, s)
+	if err != nil {
+		return nil, err
+	}
+	errs := slices.Concat(validateSpec(s), volumeErrs, deviceErrs, failoverErrs, addresses.ValidateFirewall(c.New, mesh))
 	if c.Old != nil {
 		addressErrs, err := addresses.AdmitChange(c.Tx, c.Old, c.New)
 		attachedErrs, attachedErr := validateAttached(c.Tx, c.Old, s)

@@ -26,6 +26,8 @@ type facts struct {
 	// user is the VM that needs the volume on its host, or nil. hold is why its spec may be out of date.
 	user *atlas.VM
 	hold string
+	// failingOver is the VM that awaits recovery with the volume, or nil.
+	failingOver *atlas.VM
 
 	// hosts has at least those that the volume, its copies and its user are on, unless they were removed.
 	hosts map[string]*atlas.Host
@@ -109,14 +111,20 @@ func (d *decision) next() step {
 	}
 	s.Host = d.locate()
 	switch {
+	case d.failingOver != nil:
+		s.State = atlasv1.VolumeAttaching
+		return d.reassure(waiting(reasonAttaching, "VM %s is failing over", d.failingOver.Name))
 	case d.silent(s.Host) && atlas.HostResponds(d.hosts[s.Host]):
 		return d.awaitHost(s.Host)
 	case d.silent(s.Host):
 		s.State = atlasv1.VolumeUnknown
 		return d.reassure(unreachable(s.Host))
+	case d.mustRecover():
+		return d.recover()
 	case !d.has(s.Host, metalv1.VolumeReady, metalv1.VolumeMigrating, metalv1.VolumeExported):
 		return d.missing()
 	}
+	s.Recovering = false
 	own := d.copies[s.Host]
 	if own.State == metalv1.VolumeExported {
 		return d.reactivate(own)
@@ -138,6 +146,30 @@ func (d *decision) next() step {
 		return next.send(doPublish, s.Host)
 	}
 	return next
+}
+
+// mustRecover reports whether the volume's new host has yet to take it over from a lost one.
+func (d *decision) mustRecover() bool {
+	s := &d.status
+	if !s.Recovering || d.volume.Deleting() {
+		return false
+	}
+	return d.hosts[s.Host] != nil && !d.has(s.Host, metalv1.VolumeReady, metalv1.VolumeMigrating)
+}
+
+// recover has the volume's new host take it over from a lost one.
+func (d *decision) recover() step {
+	s := &d.status
+	s.State = atlasv1.VolumeMoving
+	next := waiting(reasonMoving, "its former host was lost; waiting for host %s to take the volume over", s.Host)
+	switch {
+	case d.has(s.Host, metalv1.VolumeDeleting):
+		return next
+	case d.copies[s.Host] != nil: // left by a move that the loss has interrupted
+		return next.send(doDelete, s.Host)
+	}
+	next.pool = s.StoragePool
+	return next.send(doCreate, s.Host)
 }
 
 // reassure adds to the message of next that the data of a shared volume does not depend on its host.
@@ -177,7 +209,7 @@ func (d *decision) leftovers() []string {
 // VM, or if the database was restored.
 func (d *decision) locate() string {
 	s := &d.status
-	if d.inUseOn(s.Host) || d.volume.Deleting() {
+	if d.inUseOn(s.Host) || d.volume.Deleting() || s.Recovering {
 		return s.Host
 	}
 	// The volume's host gets the key of a shared volume, so a host must not become that by its own word.

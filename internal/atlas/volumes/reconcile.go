@@ -242,6 +242,11 @@ func (r *run) gatherVMs(view store.Reader, f *facts) (err error) {
 			return err
 		}
 	}
+	if f.volume.Status.Recovering {
+		if f.failingOver, err = atlas.RecoveredWith(view, f.volume.Name); err != nil {
+			return err
+		}
+	}
 	users, err := atlas.VolumeUsers(view, f.volume.Name)
 	for _, vm := range users {
 		if err := addHosts(view, f.hosts, vm.Status.Host); err != nil {
@@ -305,7 +310,8 @@ func (r *run) send(ctx context.Context, f *facts, next step) (err error) {
 	}
 	switch move := v.Status.Move; next.action {
 	case doCreate:
-		_, err = client.CreateVolume(ctx, r.id, metalv1.VolumeSpec{SizeMiB: v.Spec.SizeMiB, StoragePool: next.pool, Manifest: encoded})
+		spec := metalv1.VolumeSpec{SizeMiB: v.Spec.SizeMiB, StoragePool: next.pool, Existing: v.Status.Recovering, Manifest: encoded}
+		_, err = client.CreateVolume(ctx, r.id, spec)
 	case doGrow:
 		_, err = client.UpdateVolume(ctx, r.id, metalv1.VolumeUpdate{SizeMiB: v.Spec.SizeMiB})
 	case doPublish:

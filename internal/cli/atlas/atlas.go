@@ -22,9 +22,7 @@ type app struct{ *resource.Registry }
 // of each verb.
 func Register(r *resource.Registry) (commands []*cobra.Command, actions map[string][]*cobra.Command) {
 	a := &app{r}
-	r.Extend("Host", resource.Hooks{
-		DeleteFlags: []string{"force"}, Describe: a.describeRelated("status.host", "VirtualMachine", "Volume"),
-	})
+	r.Extend("Host", resource.Hooks{DeleteFlags: []string{"force"}, Describe: a.describeHost})
 	r.Extend("Image", resource.Hooks{Wait: a.waitHook("Image")})
 	r.Extend("VirtualMachine", resource.Hooks{
 		HiddenFields: []string{"userData", "userDataBase64"}, DeleteFlags: []string{"force"}, Wait: a.waitHook("VirtualMachine"),
@@ -59,7 +57,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"detach":   {a.detachAddressCommand(), a.detachVolumeCommand(), a.detachNICCommand()},
 		"insert":   {a.insertCommand()},
 		"eject":    {a.ejectCommand()},
-		"set":      {a.setHardwareCommand(), a.setCephKeyCommand()},
+		"set":      {a.setVMCommand(), a.setHardwareCommand(), a.setCephKeyCommand()},
 		"cordon":   {a.cordonCommand()},
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},

@@ -19,12 +19,12 @@ func (a *app) createVolumeCommand() *cobra.Command {
 		Short: "Create a disk that outlives its VM",
 		Long: `Create an empty disk that outlives its VM. It takes space once a VM attaches it. In a local pool,
 it is not replicated. The snapshots and backups of its VM include it.`,
-		Example: "  freehold create volume data --size 20GiB --vm db --wait\n  freehold create volume index --size 100GiB --pool fast",
+		Example: "  freehold create volume data --size 20GiB --vm db --wait\n  freehold create volume index --size 100GiB --storage-pool fast",
 	}
 	var in atlasv1.Volume
 	var vm string
 	volumeSizeFlag(cmd, &in.Spec.SizeMiB)
-	a.nameFlag(cmd, &in.Spec.StoragePool, "pool", "StoragePool", "storage pool; default: local")
+	a.nameFlag(cmd, &in.Spec.StoragePool, "storage-pool", "StoragePool", "storage pool; default: local")
 	a.nameFlag(cmd, &vm, "vm", "VirtualMachine", "VM to attach the volume to")
 	labelsFlag(cmd, &in.Metadata.Labels)
 	wait := a.waitFlags(cmd, "wait until the volume is ready and, with --vm, attached")
@@ -175,18 +175,18 @@ func (a *app) resizeVolumeCommand() *cobra.Command {
 
 func (a *app) migrateVolumeCommand() *cobra.Command {
 	cmd := &cobra.Command{
-		Use:     "volume NAME --pool POOL",
+		Use:     "volume NAME --storage-pool POOL",
 		Short:   "Move a detached volume to another storage pool",
 		Long:    "Move a detached volume to another storage pool. To cancel the copy, move the volume back to its previous pool.",
-		Example: "  freehold migrate volume data --pool ceph --wait",
+		Example: "  freehold migrate volume data --storage-pool ceph --wait",
 	}
 	var pool string
-	a.nameFlag(cmd, &pool, "pool", "StoragePool", "storage pool to move the volume to")
-	_ = cmd.MarkFlagRequired("pool")
+	a.nameFlag(cmd, &pool, "storage-pool", "StoragePool", "storage pool to move the volume to")
+	_ = cmd.MarkFlagRequired("storage-pool")
 	wait := a.waitFlags(cmd, "show progress until the volume is in the pool")
 	return a.Action(cmd, "", func(ctx context.Context, c *client.Client, t resource.Target) error {
 		if pool == "" {
-			return cmdutil.Usagef("--pool must not be empty")
+			return cmdutil.Usagef("--storage-pool must not be empty")
 		}
 		if _, err := patchSpec(ctx, client.Volumes(c), t.Name, map[string]string{"storagePool": pool}); err != nil {
 			return err

@@ -31,13 +31,15 @@ func Command(env *cmdutil.Env, attach func(*cobra.Command, cmdutil.Options)) *co
 		Use:   "demo",
 		Short: "Create, use and delete a tenant in a temporary sandbox",
 		Long: "Start 'freehold dev' in a temporary directory, create a tenant, use its kubeconfig and talosconfig,\n" +
-			"delete the tenant, and clean up. With --region, the tenant runs in VMs on two hosts, one of which is drained.",
+			"delete the tenant, and clean up. With --region, the tenant runs in VMs on two hosts, one of which is drained.\n" +
+			"With --failover, a VM on Ceph stores records while its host loses power, and continues on another host.",
 		Args: cmdutil.MaxArgs(0),
 		RunE: func(cmd *cobra.Command, _ []string) error { return d.run(cmd.Context()) },
 	}
 	cmd.Flags().IntVar(&d.controlPlanes, "control-planes", 1, "number of control-plane machines")
 	cmd.Flags().IntVar(&d.workers, "workers", 2, "number of worker machines")
 	cmd.Flags().BoolVar(&d.region, "region", false, "use real VMs instead of simulated machines; requires root and QEMU")
+	cmd.Flags().BoolVar(&d.failover, "failover", false, "show the failover of a VM instead of a tenant; requires root, QEMU and Ceph")
 	return cmd
 }
 
@@ -45,7 +47,7 @@ type demo struct {
 	*cmdutil.Env
 	attach                 func(*cobra.Command, cmdutil.Options)
 	controlPlanes, workers int
-	region                 bool
+	region, failover       bool
 
 	out    *ui.Screen
 	dir    string
@@ -77,6 +79,9 @@ func (d *demo) run(ctx context.Context) (err error) {
 }
 
 func (d *demo) sandboxFlags() []string {
+	if d.failover {
+		return []string{"--machines", "0", "--hosts", "3", "--ceph"}
+	}
 	if d.region {
 		return []string{"--machines", "0", "--hosts", "2"}
 	}
@@ -112,7 +117,10 @@ func (d *demo) tenantStory() story {
 
 func (d *demo) runSteps(ctx context.Context) error {
 	story := d.tenantStory()
-	if d.region {
+	switch {
+	case d.failover:
+		story = d.failoverStory()
+	case d.region:
 		story = d.regionStory()
 	}
 	var timings ui.Table

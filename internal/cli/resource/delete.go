@@ -55,7 +55,7 @@ With --force, a machine is forgotten without being contacted or reset, and a nod
 immediately; its agent stops the streams as soon as it can reach the server.
 
 Deleting a VM erases its boot disk and snapshots, but keeps its volumes and backups. A host that has VMs
-must be drained first. With --force, a dead host is removed anyway, and its VMs become Lost.
+must be drained first. With --force, a dead host is removed anyway, and its VMs fail over or become Lost.
 
 With --keep-cluster, a tenant and its machines are forgotten, and its cluster keeps running. The
 server erases the cluster's secrets, so first run "freehold talosconfig NAME --ttl 8760h".`,

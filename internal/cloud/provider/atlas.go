@@ -37,14 +37,16 @@ type atlasConfig struct {
 	MemoryMiB     int64  `json:"memoryMiB,omitempty" minimum:"1" default:"4096" doc:"Memory in MiB"`
 	DiskMiB       int64  `json:"diskMiB,omitempty" minimum:"1" default:"20480" doc:"Disk size in MiB"`
 	StoragePool   string `json:"storagePool,omitempty" doc:"Storage pool of the boot disks; by default, local"`
+	Failover      bool   `json:"failover,omitempty" doc:"Start a machine on another host if its own is lost; requires a shared storagePool. Turning it on affects only new machines"`
 	AddressPool   string `json:"addressPool,omitempty" doc:"Pool of the machines' addresses, which must be reachable from the Freehold server; by default, the default pool"`
 	HostSelector  string `json:"hostSelector,omitempty" doc:"Label selector for the hosts; a change applies to new machines and to migrations"`
 }
 
-// fingerprint hashes c without the fields that can be updated in place. The default image is not part
+// fingerprint hashes c without the fields that need no new VM. The default image is not part
 // of it, so that an upgrade replaces no VM.
 func (c atlasConfig) fingerprint() string {
 	c.HostSelector = ""
+	c.Failover = false
 	return fingerprint(c)
 }
 
@@ -62,6 +64,9 @@ func (a Atlas) Validate(config json.RawMessage, count int, at *field.Path) field
 	}
 	if c.AddressPool == atlasv1.NoAddressPool {
 		errs = append(errs, field.Invalid(at.Child("addressPool"), c.AddressPool, "machines need a public address"))
+	}
+	if c.Failover && cmp.Or(c.StoragePool, atlasv1.DefaultStoragePool) == atlasv1.DefaultStoragePool {
+		errs = append(errs, field.Invalid(at.Child("failover"), true, "requires a shared storagePool"))
 	}
 	if _, err := labels.Parse(c.HostSelector); err != nil {
 		errs = append(errs, field.Invalid(at.Child("hostSelector"), c.HostSelector, err.Error()))
@@ -179,6 +184,10 @@ func (a Atlas) Render(g Group) (Fragment, error) {
 	if c.StoragePool != "" {
 		vm["storage_pool"] = Literal(c.StoragePool)
 		ignored = append(ignored, "storage_pool")
+	}
+	if c.Failover {
+		vm["failover"] = true
+		ignored = append(ignored, "failover") // the disk of an existing VM may be local
 	}
 	vm["lifecycle"] = map[string]any{"ignore_changes": ignored}
 	if g.Role == cloudv1.RoleControlPlane {

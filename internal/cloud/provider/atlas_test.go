@@ -58,6 +58,25 @@ func TestAtlasUserDataHasTheAddress(t *testing.T) {
 	}
 }
 
+func TestAtlasFailoverReplacesNoVM(t *testing.T) {
+	a, config := newAtlas(), json.RawMessage(`{"storagePool":"ceph","failover":true}`)
+	with, _ := a.Claim(config)
+	without, _ := a.Claim(json.RawMessage(`{"storagePool":"ceph"}`))
+	if with.Fingerprint != without.Fingerprint {
+		t.Error("failover changes the fingerprint")
+	}
+	f, err := a.Render(Group{Name: "w", Config: config, Slots: []Slot{{Key: "w-0"}}, Inputs: "in"})
+	if err != nil {
+		t.Fatal(err)
+	}
+	if vm := f.Resources[atlasVM]["w"].(map[string]any); vm["failover"] != true {
+		t.Errorf("the VM has no failover: %v", vm)
+	}
+	if errs := a.Validate(json.RawMessage(`{"failover":true}`), 1, nil); len(errs) != 1 {
+		t.Errorf("got %v for failover with local disks, want one error", errs)
+	}
+}
+
 func TestAtlasStoragePoolAffectsOnlyNewVMs(t *testing.T) {
 	for config, want := range map[string]any{`{}`: nil, `{"storagePool":"ceph"}`: "ceph"} {
 		f, err := newAtlas().Render(Group{Name: "w", Config: json.RawMessage(config), Slots: []Slot{{Key: "w-0"}}, Inputs: "in"})

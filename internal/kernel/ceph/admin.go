@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
 	"os/exec"
 	"regexp"
 	"slices"
@@ -15,7 +16,7 @@ import (
 // so such a user is in effect an administrator of the cluster.
 func AdminCaps(pool string) []string {
 	return []string{
-		"mon", `profile rbd, allow r, allow command "auth get-or-create", allow command "auth ls", allow command "auth rm"`,
+		"mon", `profile rbd, allow r, allow command "auth get-or-create", allow command "auth ls", allow command "auth rm", allow command "osd blocklist"`,
 		"osd", "profile rbd pool=" + pool,
 	}
 }
@@ -29,6 +30,8 @@ type PoolState struct {
 	Full bool
 	// AllowsClones is false if the cluster admits clients older than Mimic, which rules out [Client.Clone].
 	AllowsClones bool
+	// Blocked has the addresses of [Client.Block], sorted.
+	Blocked []netip.Addr
 }
 
 type osdMap struct {
@@ -36,6 +39,8 @@ type osdMap struct {
 	Flags        []string  `json:"flags_set"`
 	OldestClient string    `json:"require_min_compat_client"`
 	Pools        []osdPool `json:"pools"`
+	// BlockedRanges has the time at which each entry expires.
+	BlockedRanges map[string]string `json:"range_blocklist"`
 }
 
 type osdPool struct {
@@ -59,6 +64,7 @@ func (c Client) State(ctx context.Context) (PoolState, error) {
 		ClusterID:    m.FSID,
 		Full:         slices.Contains(flags, "full") || slices.Contains(flags, "full_quota"),
 		AllowsClones: !slices.Contains(beforeMimic, m.OldestClient),
+		Blocked:      blockedAddresses(m.BlockedRanges),
 	}, nil
 }
 
@@ -180,18 +186,11 @@ func (c Client) EraseNamespace(ctx context.Context, namespace string) error {
 }
 
 func (c Client) checkClosed(ctx context.Context, r Ref) error {
-	var status struct {
-		Watchers []struct {
-			Address string `json:"address"`
-		} `json:"watchers"`
+	watchers, err := c.watchersOf(ctx, r)
+	if len(watchers) > 0 {
+		return fmt.Errorf("image %s is open at %s: %w", r.Image, watchers[0], ErrBusy)
 	}
-	if err := c.rbd(ctx, &status, "status", c.Spec(r)); err != nil {
-		return ignore(err, ErrNotFound)
-	}
-	if len(status.Watchers) > 0 {
-		return fmt.Errorf("image %s is open at %s: %w", r.Image, Lock{Address: status.Watchers[0].Address}.IP(), ErrBusy)
-	}
-	return nil
+	return ignore(err, ErrNotFound)
 }
 
 // removeImages tries once to remove each image of a namespace and of its trash. It returns the last failure.

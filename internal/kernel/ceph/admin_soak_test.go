@@ -80,16 +80,40 @@ func TestAdministration(t *testing.T) {
 	m.must(host.Clone(ctx, baseImage.At("base"), ownDisk))
 	m.checkConfined(host)
 	m.checkFailures()
+	m.checkObjects(host)
 	m.checkErasure(host)
 	m.checkFull()
 
 	users, err := m.admin.Users(ctx)
-	if want := []ceph.User{{Name: "host", Namespace: ownDisk.Namespace, Digest: ceph.KeyDigest(host.Key)}}; !slices.Equal(users, want) {
+	if want := []ceph.User{{Name: "host", Namespace: ownDisk.Namespace, Digest: ceph.KeyDigest(host.Key), From: host.LocalAddress()}}; !slices.Equal(users, want) {
 		t.Errorf("got the users %v and the error %v, want %v", users, err, want)
 	}
 	m.must(errors.Join(m.admin.RemoveUser(ctx, host.User), m.admin.RemoveUser(ctx, host.User)))
 	if _, err := host.Namespaces(ctx); !errors.Is(err, ceph.ErrDenied) {
 		t.Errorf("a removed user gets %v", err)
+	}
+}
+
+func (m *managed) checkObjects(host ceph.Client) {
+	ctx, namespace := m.t.Context(), ownDisk.Namespace
+	for _, data := range [][]byte{bytes.Repeat([]byte("large"), 2<<20), []byte("small")} {
+		m.must(host.PutObject(ctx, namespace, "object", data))
+		if got, err := host.GetObject(ctx, namespace, "object"); !bytes.Equal(got, data) {
+			m.t.Errorf("got %d bytes and the error %v, want %d bytes", len(got), err, len(data))
+		}
+	}
+	m.must(m.admin.Block(ctx, host.LocalAddress()))
+	if err := host.StatObject(ctx, namespace, "object"); !errors.Is(err, ceph.ErrBlocked) {
+		m.t.Errorf("a blocked host gets %v from rados", err)
+	}
+	if _, err := host.List(ctx, namespace); !errors.Is(err, ceph.ErrBlocked) {
+		m.t.Errorf("a blocked host gets %v from rbd", err)
+	}
+	m.must(errors.Join(m.admin.Unblock(ctx, host.LocalAddress()), m.admin.Unblock(ctx, netip.IPv4Unspecified())))
+	m.must(m.admin.StatObject(ctx, namespace, "object"))
+	m.must(errors.Join(m.admin.RemoveObject(ctx, namespace, "object"), m.admin.RemoveObject(ctx, namespace, "object")))
+	if _, err := host.GetObject(ctx, namespace, "object"); !errors.Is(err, ceph.ErrNotFound) {
+		m.t.Errorf("a removed object gives %v", err)
 	}
 }
 

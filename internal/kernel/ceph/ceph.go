@@ -10,10 +10,13 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"io"
+	"net"
 	"net/netip"
 	"os"
 	"os/exec"
 	"regexp"
+	"strconv"
 	"strings"
 	"syscall"
 	"time"
@@ -24,6 +27,7 @@ var (
 	ErrNotInstalled = errors.New("Ceph's commands are not installed; install the package ceph-common") //nolint:staticcheck // a proper noun
 	ErrUnavailable  = errors.New("the Ceph cluster does not respond")
 	ErrDenied       = errors.New("the Ceph cluster denies access")
+	ErrBlocked      = errors.New("the Ceph cluster has blocked this machine")
 	ErrFull         = errors.New("the Ceph pool is full")
 	ErrNotFound     = errors.New("not found in the Ceph cluster")
 	ErrExists       = errors.New("already exists in the Ceph cluster")
@@ -91,32 +95,50 @@ func (c Client) ceph(ctx context.Context, result any, args ...string) error {
 
 // run is like rbd, but runs any of Ceph's commands, and only ctx bounds it.
 func (c Client) run(ctx context.Context, program string, result any, args ...string) error {
-	operation := program + " " + args[0]
-	if result != nil {
-		args = append(args, "--format", "json")
+	if result == nil {
+		_, err := c.output(ctx, program, nil, args...)
+		return err
 	}
+	stdout, err := c.output(ctx, program, nil, append(args, "--format", "json")...)
+	decodeErr := json.Unmarshal(stdout, result) // even a command that fails may print a result
+	if err == nil && decodeErr != nil {
+		return fmt.Errorf("decode the output of %s %s: %w", program, args[0], decodeErr)
+	}
+	return err
+}
+
+// output runs a command, and returns its standard output even after a failure. stdin may be nil.
+func (c Client) output(ctx context.Context, program string, stdin io.Reader, args ...string) ([]byte, error) {
 	cmd := exec.CommandContext(ctx, program, append(args, "--conf", os.DevNull, "--id", c.User)...)
 	// Unlike the command line, the environment is hidden from other users.
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "CEPH_ARGS=--" + strings.Join(c.settings(), " --")}
 	var stdout, stderr bytes.Buffer
+	cmd.Stdin = stdin
 	cmd.Stdout = &stdout
 	cmd.Stderr = &stderr
-	err := runChild(cmd)
-	var decodeErr error
-	if result != nil {
-		decodeErr = json.Unmarshal(stdout.Bytes(), result)
+	if err := runChild(cmd); err != nil {
+		return stdout.Bytes(), fmt.Errorf("%s %s: %w", program, args[0], classify(ctx, program, err, stderr.String()))
 	}
-	switch {
-	case err != nil:
-		return fmt.Errorf("%s: %w", operation, classify(ctx, err, stderr.String()))
-	case decodeErr != nil:
-		return fmt.Errorf("decode the output of %s: %w", operation, decodeErr)
-	}
-	return nil
+	return stdout.Bytes(), nil
 }
 
-// classify explains the failure of a command, whose exit code is an errno value of Linux.
-func classify(ctx context.Context, err error, stderr string) error {
+// errnoOf returns the cause of a command's failure. rbd and ceph exit with an errno value of Linux. rados always exits
+// with 1, and prints the value in parentheses.
+func errnoOf(program string, exitCode int, stderr string) syscall.Errno {
+	printed := printedErrno.FindAllStringSubmatch(stderr, -1)
+	if program == "rados" && printed != nil {
+		exitCode, _ = strconv.Atoi(printed[len(printed)-1][1]) // the pattern admits only small numbers
+	}
+	return syscall.Errno(exitCode)
+}
+
+var printedErrno = regexp.MustCompile(`: \(([0-9]{1,3})\) `)
+
+// linuxShutdown is ESHUTDOWN, which Ceph uses for a blocked client.
+const linuxShutdown = 108
+
+// classify explains the failure of a command.
+func classify(ctx context.Context, program string, err error, stderr string) error {
 	exit, exited := errors.AsType[*exec.ExitError](err)
 	switch {
 	case errors.Is(ctx.Err(), context.DeadlineExceeded):
@@ -128,7 +150,9 @@ func classify(ctx context.Context, err error, stderr string) error {
 	case !exited:
 		return err
 	}
-	switch syscall.Errno(exit.ExitCode()) {
+	switch errnoOf(program, exit.ExitCode(), stderr) {
+	case linuxShutdown:
+		return ErrBlocked
 	case syscall.EACCES:
 		return ErrDenied
 	case syscall.ENOENT:
@@ -144,4 +168,18 @@ func classify(ctx context.Context, err error, stderr string) error {
 	}
 	lines := strings.Split(strings.TrimSpace(stderr), "\n")
 	return fmt.Errorf("%w: %.300s", err, lines[len(lines)-1])
+}
+
+// SourceAddress returns the address that this machine's routes choose for a monitor, or the zero value. It sends nothing.
+func SourceAddress(monitor string) netip.Addr {
+	remote, err := netip.ParseAddrPort(monitor)
+	if err != nil {
+		return netip.Addr{}
+	}
+	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(remote))
+	if err != nil {
+		return netip.Addr{}
+	}
+	defer conn.Close()
+	return conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
 }

@@ -125,7 +125,8 @@ func (c Client) Locks(ctx context.Context, r Ref) (locks []Lock, err error) {
 }
 
 // BreakLock blocklists the holder of a lock, so that none of its pending writes can land, and removes the lock.
-func (c Client) BreakLock(ctx context.Context, r Ref, l Lock) error {
-	err := c.rbd(ctx, nil, "lock", "rm", "--rbd-blocklist-on-break-lock=true", c.Spec(r), l.ID, l.Locker)
-	return ignore(err, ErrNotFound)
+// options are passed to rbd.
+func (c Client) BreakLock(ctx context.Context, r Ref, l Lock, options ...string) error {
+	args := []string{"lock", "rm", "--rbd-blocklist-on-break-lock=true", c.Spec(r), l.ID, l.Locker}
+	return ignore(c.rbd(ctx, nil, append(args, options...)...), ErrNotFound)
 }

@@ -43,6 +43,8 @@ type User struct {
 	Name, Namespace string
 	// Digest is the [KeyDigest] of its key.
 	Digest string
+	// From is the only address from which the key works. It is invalid if there is no such limit.
+	From netip.Addr
 }
 
 // KeyDigest returns the SHA-256 digest of a key, in hexadecimal.
@@ -57,7 +59,7 @@ type authEntry struct {
 	Caps   map[string]string `json:"caps"`
 }
 
-var namespaceGrant = regexp.MustCompile(`^profile rbd pool=(\S+) namespace=([^\s,]+)`)
+var namespaceGrant = regexp.MustCompile(`^profile rbd pool=(\S+) namespace=([^\s,]+)(?: network ([^\s,]+))?`)
 
 // Users returns the users that are confined to a namespace of the pool, whoever created them.
 func (c Client) Users(ctx context.Context) ([]User, error) {
@@ -72,7 +74,11 @@ func (c Client) Users(ctx context.Context) ([]User, error) {
 		name, isClient := strings.CutPrefix(e.Entity, "client.")
 		grant := namespaceGrant.FindStringSubmatch(e.Caps["osd"])
 		if isClient && grant != nil && grant[1] == c.Pool {
-			users = append(users, User{Name: name, Namespace: grant[2], Digest: KeyDigest(e.Key)})
+			user := User{Name: name, Namespace: grant[2], Digest: KeyDigest(e.Key)}
+			if network, err := netip.ParsePrefix(grant[3]); err == nil && network.IsSingleIP() {
+				user.From = network.Addr()
+			}
+			users = append(users, user)
 		}
 	}
 	return users, nil

@@ -17,6 +17,7 @@ type Dependencies struct {
 	VMs         VMs
 	Volumes     Volumes
 	StorageKeys StorageKeys
+	Failover    Failover
 	Restores    Restores
 	Snapshots   Snapshots
 	Exports     Exports
@@ -49,6 +50,12 @@ type VMs interface {
 	SetMetadata(ctx context.Context, id string, metadata map[string]string) (r *vm.Record, applied bool, err error)
 	SetManifest(ctx context.Context, id string, manifest metalv1.Manifest) (*vm.Record, error)
 	Delete(ctx context.Context, id string) error
+}
+
+// Failover takes over the VMs of lost hosts, and removes stale copies. See failover.Manager for the contract.
+type Failover interface {
+	Recover(ctx context.Context, id string, recovery metalv1.Recovery) (*vm.Record, error)
+	Discard(ctx context.Context, id string) (*vm.Record, error)
 }
 
 // Volumes manages volumes. See volume.Manager for the contract.

@@ -26,6 +26,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/api"
+	"freehold.dev/freehold/internal/metal/failover"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/storage"
@@ -42,6 +43,7 @@ var noon = time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)
 
 // fixture serves both APIs over mutual TLS, with a real store, VM manager and token store.
 type fixture struct {
+	failover      *failover.Manager
 	t             *testing.T
 	pki           string
 	atlas, coord  string // base URLs
@@ -79,6 +81,7 @@ func newFixture(t *testing.T) *fixture {
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
 		Volumes: volumes, Restores: r.newRestores(volumes.Files), Exports: r.newExports(), StorageKeys: shared.New(shared.Config{Store: st}),
+		Failover: r.newFailover(st),
 		ProbeAddress: func(_ context.Context, a netip.Addr) error {
 			return &network.ConflictError{Address: a, Owner: "a gateway of the host"}
 		},

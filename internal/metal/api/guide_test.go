@@ -93,6 +93,8 @@ func TestGuideExamples(t *testing.T) {
 		case "app-2 is stopped":
 			r.createWithDisk("app-2")
 			r.observe("app-2", func(rec *vm.Record) { rec.Spec.Power = metalv1.PowerStopped })
+		case "the host of app-3 is lost":
+			r.leaveRecord("app-3")
 		case "m-1 is ready":
 			r.createWithDisk("db-1")
 			r.setStep("m-1", migration.StepReady)

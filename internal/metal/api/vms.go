@@ -82,6 +82,12 @@ func (s *Server) registerVMs() {
 		fencedChange(s.fences, s.setManifest))
 	rest.Register(s.api, accept(http.MethodDelete, vmPath, "delete-vm", "Delete a virtual machine",
 		"Returns 202 during teardown and 404 afterward."), fencedChange(s.fences, s.deleteVM))
+	rest.Register(s.api, accept(http.MethodPost, vmPath+"/recover", "recover-vm", "Take over a virtual machine whose host is fenced",
+		"The VM arrives stopped. Returns 409 if this host has it or one of its volumes, or if the storage pool has no record of it."),
+		fencedChange(s.fences, s.recoverVM))
+	rest.Register(s.api, accept(http.MethodPost, vmPath+"/discard", "discard-vm", "Remove the stale copy of a virtual machine",
+		"Kills the guest at once, even during a migration. Returns 404 once the copy is gone, and 409 if its boot disk is not shared."),
+		fencedChange(s.fences, s.discardVM))
 }
 
 func (s *Server) listVMs(ctx context.Context, in *UsageQuery) (*vmList, error) {
@@ -173,6 +179,14 @@ func (s *Server) deleteVM(ctx context.Context, in *FencedVM) (*vmOutput, error) 
 		err = s.VMs.Delete(ctx, in.ID)
 	}
 	return s.accepted(r, err)
+}
+
+func (s *Server) recoverVM(ctx context.Context, in *vmInput[metalv1.Recovery]) (*vmOutput, error) {
+	return s.accepted(s.Failover.Recover(ctx, in.ID, in.Body))
+}
+
+func (s *Server) discardVM(ctx context.Context, in *FencedVM) (*vmOutput, error) {
+	return s.accepted(s.Failover.Discard(ctx, in.ID))
 }
 
 // accepted wakes the reconciler and returns 202.

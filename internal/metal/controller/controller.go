@@ -39,6 +39,7 @@ type Ports struct {
 	Storage    vm.Storage
 	Volumes    vm.Volumes
 	Shared     vm.SharedStorage
+	Failover   vm.Failover
 	Images     vm.Images
 	Network    vm.Network
 	Guest      vm.Guest

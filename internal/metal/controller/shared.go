@@ -57,6 +57,13 @@ func (c *Controller) ensureDisk(ctx context.Context, r *vm.Record, base image.Fi
 	return vm.Disk{Shared: true, Path: socket, Format: image.Raw, Bytes: bytes}, err
 }
 
+func (c *Controller) saveForFailover(ctx context.Context, r *vm.Record) error {
+	if r.Spec.StoragePool == "" {
+		return nil
+	}
+	return c.cfg.Failover.Save(ctx, r.Name)
+}
+
 // closeSharedDisks closes the shared disks of a VM without a process, continuing past individual failures.
 func (c *Controller) closeSharedDisks(ctx context.Context, r *vm.Record) error {
 	slot := r.Spec.Slot
@@ -71,20 +78,21 @@ func (c *Controller) closeSharedDisks(ctx context.Context, r *vm.Record) error {
 	var errs []error
 	for _, lun := range luns {
 		closeDisk := c.cfg.Shared.Close
-		if lun == 0 && r.Deleting() && r.Spec.Lock == nil {
-			closeDisk = c.cfg.Shared.Discard // deleting a VM is a remedy for a full pool
+		willBeErased := lun == 0 && r.Deleting() && r.Spec.Lock == nil // deleting a VM is a remedy for a full pool
+		if willBeErased || r.Spec.Discarded {
+			closeDisk = c.cfg.Shared.Discard
 		}
 		errs = append(errs, closeDisk(ctx, slot, lun))
 	}
 	return errors.Join(errs...)
 }
 
-// tearDownSharedDisks closes the shared disks of a deleted VM, and releases those that a migration has taken away.
+// tearDownSharedDisks closes the shared disks of a deleted VM, and releases those that a migration has moved to another host.
 func (c *Controller) tearDownSharedDisks(ctx context.Context, r *vm.Record) error {
 	if err := c.closeSharedDisks(ctx, r); err != nil {
 		return err
 	}
-	if r.Spec.Lock == nil || r.Spec.Lock.Role != metalv1.RoleSource {
+	if r.Spec.Lock == nil || r.Spec.Lock.Role != metalv1.RoleSource || r.Spec.Discarded {
 		return nil
 	}
 	for _, disk := range vm.SharedDisks(r) {

@@ -75,16 +75,16 @@ func TestSharedDisksAreOpenOnlyWhileTheVMRuns(t *testing.T) {
 // A write that is pending during an outage could land after another host has begun to use the disk.
 func TestSharedDiskIsNotGivenUpDuringAnOutage(t *testing.T) {
 	for name, test := range map[string]struct {
-		request func(*fixture)
-		givenUp func(*fixture) bool
+		request  func(*fixture)
+		released func(*fixture) bool
 	}{
 		"detach": {
-			request: func(r *fixture) { r.setVolumes("a") },
-			givenUp: func(r *fixture) bool { return r.holderOf("x") == "" },
+			request:  func(r *fixture) { r.setVolumes("a") },
+			released: func(r *fixture) bool { return r.holderOf("x") == "" },
 		},
 		"deletion": {
-			request: func(r *fixture) { ok[any](r)(nil, r.Delete(t.Context(), "a")) },
-			givenUp: func(r *fixture) bool { return r.holderOf("x") == "" },
+			request:  func(r *fixture) { ok[any](r)(nil, r.Delete(t.Context(), "a")) },
+			released: func(r *fixture) bool { return r.holderOf("x") == "" },
 		},
 		"cold migration": {
 			request: func(r *fixture) {
@@ -93,7 +93,7 @@ func TestSharedDiskIsNotGivenUpDuringAnOutage(t *testing.T) {
 					return vm.SetHold(tx, "a", vm.HoldStopped)
 				})
 			},
-			givenUp: func(r *fixture) bool { return r.get("a").Status.Checkpoint.HoldApplied },
+			released: func(r *fixture) bool { return r.get("a").Status.Checkpoint.HoldApplied },
 		},
 	} {
 		t.Run(name, func(t *testing.T) {
@@ -101,13 +101,13 @@ func TestSharedDiskIsNotGivenUpDuringAnOutage(t *testing.T) {
 			r.host.PoolDown = true
 			test.request(r)
 			r.advance(2 * vm.ShutdownGrace)
-			if fault := r.get("a").Status.Error; test.givenUp(r) || fault == nil || fault.Code != metalv1.CodeUnavailable {
-				t.Fatalf("during the outage, the VM is %s, and given up = %t", describe(r.get("a").Status), test.givenUp(r))
+			if fault := r.get("a").Status.Error; test.released(r) || fault == nil || fault.Code != metalv1.CodeUnavailable {
+				t.Fatalf("during the outage, the VM is %s, and released = %t", describe(r.get("a").Status), test.released(r))
 			}
 			r.host.PoolDown = false
 			r.advance(vm.AddressRetryInterval) // far below the backoff of other failures
-			if !test.givenUp(r) || slices.Contains(r.host.OpenSharedDisks(), sharedX) {
-				t.Fatalf("after the outage, given up = %t, and %v are open", test.givenUp(r), r.host.OpenSharedDisks())
+			if !test.released(r) || slices.Contains(r.host.OpenSharedDisks(), sharedX) {
+				t.Fatalf("after the outage, released = %t, and %v are open", test.released(r), r.host.OpenSharedDisks())
 			}
 			r.checkInvariants()
 		})
@@ -124,4 +124,32 @@ func TestBootDiskIsDiscardedDuringAnOutage(t *testing.T) {
 		t.Errorf("the VM is %s", describe(left[0].Status))
 	}
 	r.wantOpen()
+}
+
+// Another host could not recover a guest that has run before its hardware was saved.
+func TestSharedVMIsSavedBeforeItStarts(t *testing.T) {
+	r := withSharedDisks(t)
+	r.host.Inject = func(call string) metaltest.Fault { return metaltest.Fault{FailBefore: call == "Shared.Save"} }
+	ok[*vm.Record](r)(r.Restart(t.Context(), "a"))
+	r.advance(vm.MaxRetryDelay)
+	if state := r.get("a").Status.State; state != metalv1.StateFailed {
+		t.Fatalf("the VM is %s", state)
+	}
+	r.host.Inject = nil
+	r.advance(vm.MaxRetryDelay)
+	r.want(r.get("a"), metalv1.StateRunning)
+}
+
+func TestStaleCopyIsDiscardedDuringAnOutage(t *testing.T) {
+	r := withSharedDisks(t)
+	r.host.PoolDown = true
+	r.transact(func(tx store.Tx) error {
+		_, err := vm.Discard(tx, "a")
+		return err
+	})
+	r.settle()
+	r.wantOpen()
+	if len(r.records()) > 0 || r.holderOf("x") != "" {
+		t.Errorf("the host still has %v", r.records())
+	}
 }

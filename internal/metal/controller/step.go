@@ -21,8 +21,10 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		// A change that keeps failing would otherwise end every backup.
 		return busyf("failed to %s; the next attempt waits for the backup in progress", a)
 	}
-	if fault := c.cfg.Shared.Fault(id); fault != nil && drainsDisks(a) && obs.Instance.State != vm.Absent {
-		return fault
+	if drainsDisks(a) && obs.Instance.State != vm.Absent {
+		if err := c.cfg.Shared.CheckDrain(ctx, id); err != nil {
+			return err
+		}
 	}
 	if a != vm.DoDetachVolumes { // which can wait for the guest to unmount them indefinitely
 		if err := c.cfg.MakeWay(ctx, id, a); err != nil {
@@ -63,6 +65,8 @@ func (c *Controller) perform(ctx context.Context, a vm.Action, r *vm.Record, obs
 		return c.loadCDs(ctx, r, obs.Instance, cached)
 	case vm.DoRestore:
 		return c.restore(ctx, r)
+	case vm.DoRecover:
+		return c.cfg.Failover.InstallState(ctx, r)
 	case vm.DoAttach:
 		return c.attach(ctx, r, cached)
 	case vm.DoDetach, vm.DoRemoveNetwork:
@@ -125,6 +129,10 @@ func (c *Controller) restore(ctx context.Context, r *vm.Record) error {
 	if err := c.cfg.Hypervisor.Kill(ctx, r.Name); err != nil {
 		return fmt.Errorf("cancel a pending launch: %w", err)
 	}
+	// A host that recovers the VM must know to replace the remaining disks.
+	if err := c.saveForFailover(ctx, r); err != nil {
+		return err
+	}
 	if err := c.cfg.Storage.Restore(ctx, r); err != nil {
 		return err
 	}
@@ -168,7 +176,7 @@ func (c *Controller) fetch(ctx context.Context, r *vm.Record, cached *cache) err
 func (c *Controller) attach(ctx context.Context, r *vm.Record, cached *cache) error {
 	want := network.Attachment{
 		ID: r.Name, Slot: r.Spec.Slot, MAC: r.Spec.MAC, UID: r.Spec.UID(c.cfg.UIDBase), Spec: r.Spec.Network,
-		Standby: r.Spec.Hold().Standby(), Probe: vm.MustProbe(r), Bridged: vm.DevicesOf(r).BridgedNICs,
+		Standby: r.Spec.Hold().Standby(), Probe: vm.MustProbe(r), Epoch: r.Spec.Epoch(), Bridged: vm.DevicesOf(r).BridgedNICs,
 	}
 	link, err := c.cfg.Network.Ensure(ctx, want)
 	var addressFault error
@@ -234,7 +242,10 @@ func (c *Controller) launch(ctx context.Context, r *vm.Record, obs vm.Observatio
 	if err != nil {
 		return err
 	}
-	err = c.cfg.Hypervisor.Launch(ctx, m)
+	err = c.saveForFailover(ctx, r)
+	if err == nil {
+		err = c.cfg.Hypervisor.Launch(ctx, m)
+	}
 	if err != nil && !errors.Is(err, vm.ErrConflict) {
 		// A stale image or link may have caused the failure, so resolve both again.
 		cached.image = nil

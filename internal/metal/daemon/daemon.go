@@ -33,6 +33,7 @@ import (
 	"freehold.dev/freehold/internal/metal/controller"
 	"freehold.dev/freehold/internal/metal/diskmove"
 	"freehold.dev/freehold/internal/metal/export"
+	"freehold.dev/freehold/internal/metal/failover"
 	"freehold.dev/freehold/internal/metal/guest"
 	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/host"
@@ -89,6 +90,7 @@ type daemon struct {
 	images       *library.Library
 	disks        *storage.Disks
 	shared       *shared.Disks
+	failover     *failover.Manager
 	diskMoves    *diskmove.Mover
 	volumeFiles  storage.Volumes
 	volumes      *volume.Manager
@@ -181,7 +183,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
 	})
 	for _, run := range []func(context.Context) error{
-		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.shared.Run,
+		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.shared.Run, d.failover.Run,
 		d.consoles.Run, d.network.Run, d.transfers.Run, d.exports.Run, d.balancers.Run,
 	} {
 		group.Go(func() error { return run(ctx) })
@@ -309,6 +311,16 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 			return err
 		},
 	})
+	d.failover = &failover.Manager{Config: failover.Config{
+		Store: d.store, Host: pool, Pool: d.shared, Files: d.disks, Network: d.network, Logger: d.logger,
+		Architecture:     runtime.GOARCH,
+		CheckHardware:    func(ctx context.Context, hw vm.Hardware) error { return d.hypervisor.CheckHardware(ctx, hw, false) },
+		Unattended:       func() time.Duration { return d.host.Unattended() },
+		AbandonMigration: func(ctx context.Context, id string) error { return migration.Discard(ctx, source, migrations, id) },
+	}}
+	if err := d.controllers.Add(d.failover.Saver()); err != nil {
+		return err
+	}
 	d.controller = controller.New(controller.Config{
 		Store: d.store, Wake: wake, Logger: d.logger, UIDBase: cfg.VMUIDBase, DiskFault: d.guestDiskFault,
 		CheckClock: func(id string) { d.controllers.Wake(guest.ClockControllerName, id) },
@@ -316,7 +328,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		Exporting:  func(id string) bool { return d.exports.ActivePresent(id) },
 		Ports: controller.Ports{
 			Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Shared: d.shared, Images: d.images,
-			Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
+			Failover: d.failover, Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
 		},
 	})
 	if d.exports, err = d.newExports(ctx); err != nil {
@@ -385,7 +397,8 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
-		Volumes: d.volumes, StorageKeys: d.shared, Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
+		Volumes: d.volumes, StorageKeys: d.shared, Failover: d.failover,
+		Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
 		Restores: &restore.Manager{
 			Store: d.store, Disks: d.disks, Exclusive: d.exports.Exclusive, WhileFrozen: d.controller.WhileFrozen, Exporting: d.exports.ActivePresent,
 		},

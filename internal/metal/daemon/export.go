@@ -28,14 +28,14 @@ type views struct {
 }
 
 func (v views) OpenView(ctx, lifetime context.Context, id string, o vm.ViewOptions) (map[int]vm.DiskView, error) {
+	if err := v.daemon.shared.CheckDrain(ctx, id); err != nil {
+		return nil, err
+	}
 	r, err := vm.Load(ctx, v.daemon.store, id)
 	if err != nil {
 		return nil, err
 	}
-	if err := v.daemon.shared.Fault(id); err != nil {
-		return nil, err
-	}
-	// An outage becomes a fault only after a request has waited for some time.
+	// A full pool does not hold up an idle guest, but freezing its file systems makes it write.
 	if err := v.daemon.shared.Check(ctx, vm.SharedDisks(r)); err != nil {
 		return nil, err
 	}
@@ -43,7 +43,7 @@ func (v views) OpenView(ctx, lifetime context.Context, id string, o vm.ViewOptio
 }
 
 func (v views) CloseView(ctx context.Context, id string) error {
-	if err := v.daemon.shared.Fault(id); err != nil {
+	if err := v.daemon.shared.CheckDrain(ctx, id); err != nil {
 		return err
 	}
 	return v.Hypervisor.CloseView(ctx, id)

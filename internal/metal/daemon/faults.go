@@ -52,7 +52,7 @@ func (d *daemon) overlay(r *vm.Record) {
 	var err error
 	switch r.Status.State {
 	case metalv1.StateRunning:
-		err = cmp.Or(d.networkFault(r), d.deviceFault(r))
+		err = cmp.Or(d.networkFault(r), d.deviceFault(r), d.failover.Fault(r))
 		if failure := d.hypervisor.BootFault(r.Name); failure != nil {
 			r.Status.BootFailure = failure.Error()
 		}

@@ -30,8 +30,11 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 		ExportDisk: func(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
 			err = d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
 				// QEMU would pause the guest until its pending requests have completed.
-				if err := d.shared.Fault(id); err != nil {
-					return &vm.RejectedError{Err: vm.ErrConflict, Message: err.Error()}
+				if err := d.shared.CheckDrain(ctx, id); err != nil {
+					if fault, ok := errors.AsType[*vm.RejectedError](err); ok {
+						return &vm.RejectedError{Err: vm.ErrConflict, Message: fault.Message}
+					}
+					return err
 				}
 				if err := d.exports.EndPresent(ctx, id, "the virtual machine is migrating"); err != nil {
 					return err

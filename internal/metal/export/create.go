@@ -71,7 +71,7 @@ func checkExportable(r *vm.Record) error {
 	case r.Spec.Restoring():
 		return conflictf("the virtual machine is being restored; try again when that is done")
 	}
-	return nil
+	return r.Spec.CheckRecovered()
 }
 
 func (m *Manager) create(ctx context.Context, vmID, id string, spec metalv1.ExportSpec) (*export, error) {

@@ -27,6 +27,7 @@ var errHung = errors.New("the process is hung")
 type host struct {
 	*export.Manager
 	t             *testing.T
+	record        vm.Record
 	state         vm.InstanceState
 	lock          sync.Mutex
 	hasView, hung atomic.Bool
@@ -67,7 +68,7 @@ func newHost(t *testing.T, state vm.InstanceState) *host {
 	h := &host{t: t, state: state}
 	h.hasView.Store(true)
 	h.free.Store(100 << 20)
-	record := &vm.Record{}
+	record := &h.record
 	record.Name = "a"
 	record.Status.Checkpoint.HasDisk = true
 	h.Manager, _ = export.New(t.Context(), export.Config{
@@ -120,6 +121,16 @@ func (h *host) read(id, restorePoint string) func(reason string) {
 			h.t.Errorf("export %s: got %v, want the reason %q", id, err, reason)
 		}
 	}
+}
+
+func TestNoExportWithoutTheRecoveredState(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		h := newHost(t, vm.Absent)
+		h.record.Spec.Recovering = true
+		if _, err := h.Create(t.Context(), "a", "early", metalv1.ExportSpec{}); !errors.Is(err, vm.ErrConflict) {
+			t.Errorf("got %v", err)
+		}
+	})
 }
 
 func TestStalledReadersGiveWay(t *testing.T) {

@@ -98,7 +98,7 @@ func (h *Host) Ports(wake func(id string)) controller.Ports {
 	h.wake = wake
 	return controller.Ports{
 		Hypervisor: hypervisor{h}, Storage: storage{h}, Images: images{h}, Network: networks{h}, Guest: guest{h},
-		Console: console{h}, Host: capacity{h}, Volumes: volumes{h}, Shared: sharedStorage{h},
+		Console: console{h}, Host: capacity{h}, Volumes: volumes{h}, Shared: sharedStorage{h}, Failover: sharedStorage{h},
 	}
 }
 

@@ -78,7 +78,7 @@ func (s sharedStorage) Release(context.Context, vm.SharedDisk) error {
 	return s.call("Release", func() error { return nil })
 }
 
-func (sharedStorage) Fault(string) error { return nil }
+func (sharedStorage) CheckDrain(context.Context, string) error { return nil }
 
 // OpenSharedDisks returns the sorted namespaces that the host may write to.
 func (h *Host) OpenSharedDisks() (namespaces []string) {
@@ -89,4 +89,12 @@ func (h *Host) OpenSharedDisks() (namespaces []string) {
 	}
 	slices.Sort(namespaces)
 	return namespaces
+}
+
+func (s sharedStorage) Save(context.Context, string) error {
+	return s.call("Save", func() error { return nil })
+}
+
+func (s sharedStorage) InstallState(context.Context, *vm.Record) error {
+	return s.call("InstallState", func() error { return nil })
 }

@@ -150,7 +150,7 @@ func newRestore(r *vm.Record, id string, spec metalv1.RestoreSpec) (vm.Restore, 
 		}
 		restore.Missing = append(restore.Missing, disk.Name)
 	}
-	return restore, r.Spec.CheckNoRestore()
+	return restore, cmp.Or(r.Spec.CheckNoRestore(), r.Spec.CheckRecovered())
 }
 
 // checkFirmwareVars returns vm.ErrConflict if the VM could not start with the variables.

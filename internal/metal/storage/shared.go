@@ -17,7 +17,7 @@ import (
 
 // Shared keeps the restore points of shared disks, and restores them. See package shared for the contract.
 type Shared interface {
-	Fault(vmID string) error
+	CheckDrain(ctx context.Context, vmID string) error
 	NextSnapshot(ctx context.Context, disk vm.SharedDisk) (int, error)
 	Snapshot(ctx context.Context, disk vm.SharedDisk, number int) error
 	Extents(ctx context.Context, disk vm.SharedDisk, snapshot int) extent.Seq
@@ -62,7 +62,7 @@ func bootDiskFirst(a, b string) int {
 // that has several. If metald dies meanwhile, the VM controller resumes the guest.
 func (d *Disks) captureShared(ctx context.Context, r *vm.Record, p vm.RestorePoint, chains []chain) (err error) {
 	// A pause would last until the guest's pending requests have completed.
-	if err := d.Shared.Fault(r.Name); err != nil {
+	if err := d.Shared.CheckDrain(ctx, r.Name); err != nil {
 		return err
 	}
 	instance, err := d.Hypervisor.Probe(ctx, r.Name)

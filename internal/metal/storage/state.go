@@ -60,7 +60,7 @@ func (d *Disks) DeviceState(r *vm.Record, restorePoint string) (DeviceState, err
 	if !ok {
 		return DeviceState{}, conflictf("the virtual machine has no restore point %s", restorePoint)
 	}
-	state, err := d.readState(r.Name, func(f stateFile) string { return f.copyName(labelOf(p)) })
+	state, err := readState(d.dir(r.Name), func(f stateFile) string { return f.copyName(labelOf(p)) })
 	if err == nil && p.HasTPMState && len(state.TPM) == 0 {
 		err = conflictf("restore point %s has lost the state of the TPM", p.ID)
 	}
@@ -68,12 +68,12 @@ func (d *Disks) DeviceState(r *vm.Record, restorePoint string) (DeviceState, err
 }
 
 func (d *Disks) readLiveState(id string) (DeviceState, error) {
-	return d.readState(id, func(f stateFile) string { return f.live })
+	return readState(d.dir(id), func(f stateFile) string { return f.live })
 }
 
-func (d *Disks) readState(id string, name func(stateFile) string) (state DeviceState, _ error) {
+func readState(dir string, name func(stateFile) string) (state DeviceState, _ error) {
 	for _, f := range stateFiles {
-		data, err := fsutil.ReadUntrusted(filepath.Join(d.dir(id), name(f)), f.maxBytes)
+		data, err := fsutil.ReadUntrusted(filepath.Join(dir, name(f)), f.maxBytes)
 		if err != nil && !errors.Is(err, os.ErrNotExist) {
 			return DeviceState{}, conflictf("read the %s: %v", f.what, err)
 		}
@@ -116,7 +116,7 @@ func (d *Disks) exportState(id string) ([]string, error) {
 		return nil, err
 	}
 	// Replacing a copy takes space for both, which the host may lack.
-	copied, err := d.readState(id, func(f stateFile) string { return f.copyName(nextLabel) })
+	copied, err := readState(d.dir(id), func(f stateFile) string { return f.copyName(nextLabel) })
 	upToDate := err == nil && slices.Equal(copied.FirmwareVars, state.FirmwareVars) && slices.Equal(copied.TPM, state.TPM)
 	if !upToDate {
 		err = state.save(d.dir(id), nextLabel)

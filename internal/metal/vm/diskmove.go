@@ -15,7 +15,7 @@ import (
 // DiskMove is a request to copy the boot disk to a shared storage pool.
 type DiskMove struct {
 	StoragePool string `json:"storage_pool"`
-	// UID tells apart two moves to the same pool. The guest may have run in between, so the first copy is outdated.
+	// UID distinguishes two moves to the same pool. The guest may have run in between, so the first copy is outdated.
 	UID string `json:"uid"`
 }
 

@@ -253,6 +253,16 @@ func ValidateResize(r metalv1.Resize, at *field.Path) field.ErrorList {
 // Import creates the locked record of a VM that is arriving from another host, and reserves its
 // capacity and addresses. It returns an *InvalidError, ErrConflict or ErrInsufficientCapacity.
 func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize metalv1.Resize, migration string) error {
+	lock := &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleDestination}, Hold: HoldIdle, Process: e.Process}
+	r, err := importRecord(tx, total, id, e, resize, lock)
+	if err != nil {
+		return err
+	}
+	return Records.Update(tx, r)
+}
+
+// importRecord is like Import with any lock, but the caller must store the returned record.
+func importRecord(tx store.Tx, total metalv1.Capacity, id string, e Export, resize metalv1.Resize, lock *Lock) (*Record, error) {
 	spec := e.Spec
 	spec.CPUMillicores = cmp.Or(resize.CPUMillicores, spec.CPUMillicores)
 	spec.MemoryMiB = cmp.Or(resize.MemoryMiB, spec.MemoryMiB)
@@ -271,30 +281,35 @@ func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize met
 	if e.Process != nil {
 		errs = append(errs, validateCompute(e.Process.Compute)...)
 	}
+	for _, disk := range spec.Restore.Disks {
+		if disk.Name != metalv1.BootDiskName { // the name becomes part of a path
+			errs = append(errs, ValidateID(disk.Name, field.NewPath("restore", "disks", "name"))...)
+		}
+	}
 	if err := invalid(errs); err != nil {
-		return err
+		return nil, err
 	}
 	if err := CheckAbsent(tx, id); err != nil {
-		return err
+		return nil, err
 	}
 	withoutVolumes := spec.VMSpec // they do not exist here yet
 	withoutVolumes.Volumes = nil
 	r, err := create(tx, id, e.UID, withoutVolumes)
 	if err != nil {
-		return err
+		return nil, err
 	}
 	spec.Slot = r.Spec.Slot
 	spec.MAC = r.Spec.MAC
-	spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleDestination}, Hold: HoldIdle, Process: e.Process}
+	spec.Lock = lock
 	r.Spec = spec
 	if err := importVolumes(tx, r, e.VolumeManifests); err != nil {
-		return err
+		return nil, err
 	}
 	if err := Admit(tx, total, r); err != nil {
-		return err
+		return nil, err
 	}
 	r.Status.Checkpoint = Checkpoint{Admitted: true, HasDisk: true, Hardware: e.Hardware, InstalledKeys: e.InstalledKeys}
-	return Records.Update(tx, r)
+	return r, nil
 }
 
 // CheckAbsent returns ErrConflict if the host has a VM with this ID.
@@ -320,7 +335,8 @@ func (d *decision) mustKill() bool {
 	hold := d.spec.Hold()
 	appearedAfterStop := hold == HoldStopped && d.status.Checkpoint.HoldApplied
 	abandonedIncoming := d.obs.Instance.State == Incoming && hold != HoldIncoming
-	return hold == HoldKilled || appearedAfterStop || abandonedIncoming || d.spec.Restoring()
+	obsolete := d.spec.Restoring() || d.spec.Discarded
+	return hold == HoldKilled || appearedAfterStop || abandonedIncoming || obsolete
 }
 
 // SendOptions configures the outgoing side of a live migration.

@@ -78,9 +78,12 @@ func (d Desired) CheckDetachable() error {
 	return nil
 }
 
-// CheckDisksSettled returns ErrConflict if a volume is being attached, grown or detached, or a restore or a
+// CheckDisksSettled returns ErrConflict if a volume is being attached, grown or detached, or a recovery, a restore or a
 // move of the boot disk is in progress.
 func CheckDisksSettled(r *Record) error {
+	if err := r.Spec.CheckRecovered(); err != nil {
+		return err
+	}
 	changing := append(r.Spec.UnwantedVolumes(), r.Status.PendingVolumes(r.Spec)...)
 	if len(changing) > 0 {
 		return conflictf("volume %s is being attached, grown or detached; try again when that is done", changing[0].Name)

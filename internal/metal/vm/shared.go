@@ -44,13 +44,25 @@ type SharedStorage interface {
 	Opened(slot int) ([]int, error)
 	// Close returns once no write to the disk, even an earlier one, can reach its pool from this host.
 	Close(ctx context.Context, slot, lun int) error
-	// Discard is like Close for a disk that is about to be erased. It does not need the pool, and lets late writes land.
+	// Discard is like Close for a disk that is about to be erased, or that the host is fenced off from.
+	// It does not need the pool, and lets late writes land.
 	Discard(ctx context.Context, slot, lun int) error
-	// Release removes the lock that a killed copy or cleanup has left on a closed disk. Call it before the host gives
-	// the disk up, because the lock would keep the next host out.
+	// Release removes the lock that a killed copy or cleanup has left on a closed disk. Call it before the disk
+	// leaves the host, because the lock would keep the next host out.
 	Release(ctx context.Context, disk SharedDisk) error
-	// Fault returns why the requests of a VM to one of its shared disks do not complete, or nil. It does not block.
-	Fault(vmID string) error
+	// CheckDrain returns nil if the requests of a VM to its shared disks complete now. It takes a few seconds at most.
+	// Call it before a command for which QEMU stops serving the guest until its pending requests have completed.
+	CheckDrain(ctx context.Context, vmID string) error
+}
+
+// Failover keeps all of a VM that is not on its disks in the pool of its shared boot disk. Its methods are idempotent,
+// and return ErrStorageUnavailable instead of waiting for the pool.
+type Failover interface {
+	// Save returns once the pool has the VM as it is stored. It does nothing if the boot disk is not shared, or during
+	// a migration.
+	Save(ctx context.Context, id string) error
+	// InstallState gives a VM that is recovering the files that were saved, and clears [Desired.Recovering].
+	InstallState(ctx context.Context, r *Record) error
 }
 
 // SharedBootDisk returns the VM's boot disk, and whether it is shared.

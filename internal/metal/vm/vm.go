@@ -68,6 +68,11 @@ type Desired struct {
 	// DiskMove is set while the boot disk moves. DiskMoved is set from the end of the move until its former files are gone.
 	DiskMove  DiskMove `json:"disk_move,omitzero"`
 	DiskMoved bool     `json:"disk_moved,omitempty"`
+	// Failovers counts how often a host has recovered the VM. Recovering is set until this host has installed its files.
+	Failovers  int  `json:"failovers,omitempty"`
+	Recovering bool `json:"recovering,omitempty"`
+	// Discarded is set if this is a stale copy. It never runs again, and its teardown does not use shared storage.
+	Discarded bool `json:"discarded,omitempty"`
 	// Lock is set while the VM is being migrated.
 	Lock *Lock `json:"lock,omitempty"`
 	// Manifest is not part of the spec, so a change to it does not start a new generation.

@@ -110,3 +110,11 @@ func TestErasedSharedVolumeIsReported(t *testing.T) {
 		t.Errorf("got %+v and %v, want a fault", v, err)
 	}
 }
+
+func TestRecoveredVolumeIsNeverCreatedEmpty(t *testing.T) {
+	h, p := withSharedVolume(t)
+	spec := metalv1.VolumeSpec{SizeMiB: 100, StoragePool: "old", Existing: true}
+	h.want(nil)(h.Create(t.Context(), "intact", spec))
+	clear(p.content)
+	h.want(vm.ErrVolumeUnusable)(h.Create(t.Context(), "erased", spec))
+}

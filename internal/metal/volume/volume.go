@@ -211,7 +211,7 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VolumeSpec
 	if len(errs) > 0 {
 		return nil, &vm.InvalidError{Errors: errs}
 	}
-	if err := m.createShared(ctx, id, want); err != nil {
+	if err := m.createShared(ctx, id, want, spec.Existing); err != nil {
 		return nil, err
 	}
 	m.mu.Lock()
@@ -231,16 +231,20 @@ func (m *Manager) Create(ctx context.Context, id string, spec metalv1.VolumeSpec
 	return m.Get(ctx, id)
 }
 
-// createShared creates the data of a new volume in a shared pool. It needs no lock, so a pool that is down does not
-// hold up other volumes.
-func (m *Manager) createShared(ctx context.Context, id string, want vm.Volume) error {
+// createShared creates the data of a new volume in a shared pool, or checks that it exists. It needs no lock, so a pool
+// that is down does not hold up other volumes.
+func (m *Manager) createShared(ctx context.Context, id string, want vm.Volume, existing bool) error {
 	if want.StoragePool == "" || want.State != metalv1.VolumeReady {
 		return nil
 	}
 	if _, err := m.load(ctx, id); !errors.Is(err, vm.ErrVolumeNotFound) {
 		return err
 	}
-	return m.Shared.Create(ctx, vm.SharedVolume(id, want.StoragePool, want.SizeMiB))
+	disk := vm.SharedVolume(id, want.StoragePool, want.SizeMiB)
+	if existing {
+		return m.Shared.Check(ctx, []vm.SharedDisk{disk})
+	}
+	return m.Shared.Create(ctx, disk)
 }
 
 // create stores the record last, so that a volume that is ready never needs an empty file.

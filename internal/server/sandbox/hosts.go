@@ -13,6 +13,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"strings"
+	"sync"
 	"syscall"
 	"time"
 
@@ -28,6 +29,8 @@ import (
 
 const (
 	maxHosts = 20
+	// hostsDir is the directory of the [lan] in the data directory.
+	hostsDir = "hosts"
 	// lanPort is the port on which hosts and VMs reach the server.
 	lanPort = 8079
 	// The names of the sandbox's address pool and images.
@@ -79,7 +82,7 @@ func newRegion(c *Config) (*region, error) {
 		}
 		r.cephDir = c.Server.Data.Join(cephPoolName)
 	}
-	if r.lan, err = openLAN(c.Server.Data.Join("hosts")); err != nil {
+	if r.lan, err = openLAN(c.Server.Data.Join(hostsDir)); err != nil {
 		return nil, err
 	}
 	if c.Server.ProviderDefaults == "" {
@@ -133,10 +136,7 @@ func (r *region) run(ctx context.Context, s *sandbox, ready func(context.Context
 	started := make(chan struct{}, r.hosts)
 	for host := 1; host <= r.hosts; host++ {
 		group.Go(func() error {
-			if err := r.join(ctx, s.client, host, "http://"+address); err != nil {
-				return fmt.Errorf("join host %s: %w", hostName(host), err)
-			}
-			return r.supervise(ctx, host, started)
+			return r.runHost(ctx, s.client, host, "http://"+address, func() { started <- struct{}{} })
 		})
 	}
 	group.Go(func() error {
@@ -172,7 +172,7 @@ func (r *region) command(ctx context.Context, host int, args ...string) *exec.Cm
 
 // join runs "metald join", unless the host has joined before and was not removed since.
 func (r *region) join(ctx context.Context, c *client.Client, host int, server string) error {
-	joined := filepath.Join(r.dir, hostName(host)+".joined")
+	joined := r.joinedFile(host)
 	if _, err := os.Stat(joined); err == nil {
 		if _, err := client.Hosts(c).Get(ctx, hostName(host)); !client.IsNotFound(err) {
 			return err
@@ -190,9 +190,27 @@ func (r *region) join(ctx context.Context, c *client.Client, host int, server st
 	return os.WriteFile(joined, nil, 0o600)
 }
 
-// supervise runs a host's metald until ctx is canceled, and restarts it if it exits. It sends on
-// started when the first process prints its ready line, and fails if that process exits without one.
-func (r *region) supervise(ctx context.Context, host int, started chan<- struct{}) error {
+// runHost runs a host until ctx is canceled, and joins it whenever it is powered on. It calls started when the host
+// serves requests for the first time, or immediately if the host is powered off.
+func (r *region) runHost(ctx context.Context, c *client.Client, host int, server string, started func()) error {
+	started = sync.OnceFunc(started)
+	if r.isOff(host) {
+		started()
+	}
+	for r.awaitPower(ctx, host) {
+		if err := r.join(ctx, c, host, server); err != nil && !r.isOff(host) {
+			return fmt.Errorf("join host %s: %w", hostName(host), err)
+		}
+		if err := r.supervise(ctx, host, started); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// supervise runs a host's metald until ctx is canceled or the host is powered off, and restarts it if it exits. It calls
+// started when a process prints its ready line, and fails if the first one exits without that.
+func (r *region) supervise(ctx context.Context, host int, started func()) error {
 	runtime.LockOSThread() // Pdeathsig fires when the parent thread exits
 	defer runtime.UnlockOSThread()
 	log, err := os.OpenFile(filepath.Join(r.dir, hostName(host)+".log"), os.O_CREATE|os.O_WRONLY|os.O_APPEND, 0o600)
@@ -200,7 +218,8 @@ func (r *region) supervise(ctx context.Context, host int, started chan<- struct{
 		return fmt.Errorf("create log of host %s: %w", hostName(host), err)
 	}
 	defer log.Close()
-	for {
+	hasServed := false
+	for !r.isOff(host) {
 		cmd := r.command(ctx, host, "serve")
 		cmd.Stderr = log
 		stdout, err := cmd.StdoutPipe()
@@ -208,13 +227,19 @@ func (r *region) supervise(ctx context.Context, host int, started chan<- struct{
 			err = cmd.Start()
 		}
 		if err == nil {
-			if bufio.NewScanner(stdout).Scan() && started != nil {
-				started <- struct{}{}
-				started = nil
+			if bufio.NewScanner(stdout).Scan() {
+				hasServed = true
+				started()
+			}
+			if r.isOff(host) {
+				_ = cmd.Process.Kill() // PowerOff misses a process that has yet to enter the namespace.
 			}
 			err = cmd.Wait()
 		}
-		if started != nil && ctx.Err() == nil {
+		if ctx.Err() != nil || r.isOff(host) {
+			break
+		}
+		if !hasServed {
 			return fmt.Errorf("start host %s: %w; see %s", hostName(host), err, log.Name())
 		}
 		select {
@@ -223,6 +248,7 @@ func (r *region) supervise(ctx context.Context, host int, started chan<- struct{
 		case <-time.After(time.Second):
 		}
 	}
+	return nil
 }
 
 // guestFiles maps the files of an image to their names in a guest's directory.

@@ -59,6 +59,9 @@ func (l *lan) address(last int) netip.Addr {
 
 func (l *lan) bridge() string { return "fhdev" + l.id }
 
+// port returns the name of the bridge's end of a host's link.
+func (l *lan) port(host int) string { return "fhdev" + l.prefix(host) }
+
 // mountPoint is where dir is mounted. VMs run as other users, who cannot search the data directory.
 func (l *lan) mountPoint() string { return "/run/freehold-dev-" + l.id }
 
@@ -69,7 +72,7 @@ func (l *lan) prefix(host int) string { return l.id + string(rune('a'+host-1)) }
 // prefix, which lets down find them.
 func (l *lan) namespace(host int) string { return "fh-" + l.prefix(host) + "host" }
 
-// up creates the bridge, the mount and the given number of namespaces, unless they exist.
+// up creates the bridge, the mount and the namespaces of those hosts that are not powered off, unless they exist.
 func (l *lan) up(ctx context.Context, hosts int) error {
 	if _, err := os.Stat(filepath.Join(l.mountPoint(), "id")); err != nil {
 		if err := os.MkdirAll(l.mountPoint(), 0o700); err != nil {
@@ -91,21 +94,42 @@ func (l *lan) up(ctx context.Context, hosts int) error {
 	}
 	add("address replace %s/24 dev %s", gateway, l.bridge())
 	add("link set %s up", l.bridge())
-	for host := 1; host <= hosts; host++ {
-		namespace := l.namespace(host)
-		port := "fhdev" + l.prefix(host)
-		if _, err := os.Stat(filepath.Join(netnsDir, namespace)); err != nil {
-			add("netns add %s", namespace)
-		}
-		if _, err := net.InterfaceByName(port); err != nil {
-			add("link add %s type veth peer name eth0 netns %s", port, namespace)
-		}
-		add("link set %s master %s up", port, l.bridge())
-		add("-n %s link set lo up", namespace)
-		add("-n %s link set eth0 up", namespace)
-		add("-n %s address replace %s/24 dev eth0", namespace, l.address(hostAddresses+host))
-		add("-n %s route replace default via %s", namespace, gateway)
+	if err := runScript(ctx, script); err != nil {
+		return err
 	}
+	for host := 1; host <= hosts; host++ {
+		if l.isOff(host) {
+			continue
+		}
+		if err := l.connect(ctx, host); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
+// connect creates a host's namespace and its link to the bridge, unless they exist.
+func (l *lan) connect(ctx context.Context, host int) error {
+	var script []string
+	add := func(format string, args ...any) { script = append(script, fmt.Sprintf(format, args...)) }
+	namespace := l.namespace(host)
+	if _, err := os.Stat(filepath.Join(netnsDir, namespace)); err != nil {
+		add("netns add %s", namespace)
+	}
+	if _, err := net.InterfaceByName(l.port(host)); err != nil {
+		// As on a real machine, the MAC address survives a power cut, so the ARP caches of others stay valid.
+		add("link add %s type veth peer name eth0 address 02:00:00:00:01:%02x netns %s", l.port(host), host, namespace)
+	}
+	add("link set %s master %s up", l.port(host), l.bridge())
+	add("-n %s link set lo up", namespace)
+	add("-n %s link set eth0 up", namespace)
+	add("-n %s address replace %s/24 dev eth0", namespace, l.address(hostAddresses+host))
+	add("-n %s route replace default via %s", namespace, l.address(gatewayAddress))
+	return runScript(ctx, script)
+}
+
+// runScript runs ip(8) once for each line.
+func runScript(ctx context.Context, script []string) error {
 	for _, line := range script {
 		if _, err := ip(ctx, line); err != nil {
 			return err
@@ -120,7 +144,7 @@ const netnsDir = "/run/netns"
 func (l *lan) down(ctx context.Context) error {
 	paths, err := fspath.Glob(netnsDir, "fh-"+l.id+"*")
 	for _, path := range paths {
-		err = errors.Join(err, deleteNamespace(ctx, filepath.Base(path)))
+		err = errors.Join(err, deleteNamespace(ctx, filepath.Base(path), syscall.SIGTERM))
 	}
 	// The kernel removes the devices of a deleted namespace only later, so a restart could find them.
 	devices, listErr := net.Interfaces()
@@ -135,8 +159,8 @@ func (l *lan) down(ctx context.Context) error {
 	return errors.Join(err, listErr)
 }
 
-// deleteNamespace terminates the processes in a network namespace and deletes it.
-func deleteNamespace(ctx context.Context, name string) error {
+// deleteNamespace ends the processes in a network namespace with signal, or else with SIGKILL, and deletes it.
+func deleteNamespace(ctx context.Context, name string, signal syscall.Signal) error {
 	const grace = 5 * time.Second
 	for start := time.Now(); ; <-time.After(50 * time.Millisecond) {
 		pids, err := ip(ctx, "netns pids "+name)
@@ -144,7 +168,6 @@ func deleteNamespace(ctx context.Context, name string) error {
 			_, deleteErr := ip(ctx, "netns delete "+name)
 			return errors.Join(err, deleteErr)
 		}
-		signal := syscall.SIGTERM
 		if time.Since(start) > grace {
 			signal = syscall.SIGKILL
 		}

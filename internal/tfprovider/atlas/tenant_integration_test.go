@@ -23,8 +23,10 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/pools"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
+	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/publishers/publisherstest"
 	"freehold.dev/freehold/internal/server/servertest"
@@ -65,6 +67,7 @@ func newCloud(t *testing.T) *cloud {
 	config.Tofu, config.ApplyDeadline, config.ApplyDebounce = os.Getenv("FREEHOLD_TOFU"), 5*time.Minute, 100*time.Millisecond
 	config.ChangeSettle, config.Hooks.NoCloudControllers = time.Millisecond, false
 	config.ImageMirror = publisherstest.Mirror(t)
+	config.Hooks.OpenCeph = func(client ceph.Client) pools.Cluster { return region.Load().OpenCeph(client) }
 	config.Hooks.Connect = func(h *atlas.Host) *metal.Client { return region.Load().Connect(h) }
 	c := &cloud{t: t, data: must(filepath.EvalSymlinks(string(config.Data))), sim: must(talosim.New(talosim.Options{Timing: talosim.Fast}))}
 	t.Cleanup(func() { c.sim.Close() })

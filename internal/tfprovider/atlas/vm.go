@@ -42,7 +42,8 @@ type vmModel struct {
 	MemoryMiB       types.Int64  `tfsdk:"memory_mib"`
 	DiskMiB         types.Int64  `tfsdk:"disk_mib"`
 	StoragePool     types.String `tfsdk:"storage_pool"`
-	Volumes         []string     `tfsdk:"volumes"` // nil if others manage them
+	Failover        types.Bool   `tfsdk:"failover"` // null if others manage it
+	Volumes         []string     `tfsdk:"volumes"`  // nil if others manage them
 	UserData        types.String `tfsdk:"user_data"`
 	Network         types.String `tfsdk:"network"`
 	AddressPool     types.String `tfsdk:"address_pool"`
@@ -95,6 +96,8 @@ func (r *vmResource) Schema(_ context.Context, _ resource.SchemaRequest, resp *r
 			"mesh_ipv4":        schema.StringAttribute{Computed: true, PlanModifiers: keep, Description: "The address on the mesh."},
 			"storage_pool": schema.StringAttribute{Optional: true, Computed: true, PlanModifiers: keep, Validators: notEmpty,
 				Description: "The pool that stores the boot disk. By default, local, or that of the original of a clone. A stopped VM's disk can move to a shared pool, but cannot leave one."},
+			"failover": schema.BoolAttribute{Optional: true,
+				Description: "Start the VM on another host if its own is lost. All its disks must be in shared storage pools. Removing the argument turns failover off."},
 			"volumes": schema.SetAttribute{Optional: true, ElementType: types.StringType,
 				Description: "The names of all volumes to attach, besides a clone's copies. If it is not set, the VM's volumes are left alone."},
 		})),
@@ -116,7 +119,7 @@ func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
 	}
 	return atlasv1.VirtualMachineSpec{
 		Image: m.Image.ValueString(), Snapshot: m.Snapshot.ValueString(), Backup: m.Backup.ValueString(), StoragePool: m.StoragePool.ValueString(),
-		UserData: m.UserData.ValueString(), Volumes: attachments, Hardware: m.hardware(), CDROMs: m.cdroms(), NICs: m.nics(),
+		UserData: m.UserData.ValueString(), Volumes: attachments, Hardware: m.hardware(), CDROMs: m.cdroms(), NICs: m.nics(), Failover: m.Failover.ValueBool(),
 		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
 		Network:   atlasv1.RoutedNetwork{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
 		Placement: atlasv1.Placement{HostSelector: m.HostSelector.ValueString(), Group: m.PlacementGroup.ValueString()},
@@ -274,6 +277,9 @@ func (r *vmResource) Read(ctx context.Context, req resource.ReadRequest, resp *r
 	if !m.AddressPool.IsNull() {
 		m.AddressPool = types.StringValue(s.Network.AddressPool)
 	}
+	if !m.Failover.IsNull() {
+		m.Failover = types.BoolValue(s.Failover)
+	}
 	if m.Volumes != nil {
 		names := []string{}
 		for _, v := range s.Volumes {
@@ -318,16 +324,24 @@ func (r *vmResource) Update(ctx context.Context, req resource.UpdateRequest, res
 		}
 	}
 	s := m.spec()
-	err := vms(r.client).patch(ctx, m.ref(), m.labelPatch(old.baseModel), map[string]any{
+	patch := map[string]any{
 		"cpuMillicores": s.CPUMillicores, "memoryMiB": s.MemoryMiB, "diskMiB": s.DiskMiB,
 		"placement": map[string]any{"hostSelector": s.Placement.HostSelector, "group": s.Placement.Group},
-	})
+	}
+	// Failover requires shared disks, so it is turned off before the volumes change, and on afterward.
+	if old.Failover.ValueBool() && !s.Failover {
+		patch["failover"] = false
+	}
+	err := vms(r.client).patch(ctx, m.ref(), m.labelPatch(old.baseModel), patch)
 	if err == nil && !reflect.DeepEqual(m.hardwareModel, old.hardwareModel) {
 		err = r.changeHardware(ctx, &m)
 	}
 	sameVolumes := old.Volumes != nil && slices.Equal(m.Volumes, old.Volumes)
 	if err == nil && m.Volumes != nil && !sameVolumes {
 		err = r.changeVolumes(ctx, &m, &old)
+	}
+	if err == nil && !m.Failover.IsNull() && !m.Failover.Equal(old.Failover) {
+		err = vms(r.client).patch(ctx, m.ref(), m.labelPatch(m.baseModel), map[string]any{"failover": s.Failover})
 	}
 	if err == nil && m.PublicIPv4.IsUnknown() {
 		err = r.changeAddress(ctx, &m, &old)

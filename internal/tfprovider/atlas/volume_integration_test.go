@@ -18,6 +18,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/client"
+	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/cloud/tofu"
 	atlasprovider "freehold.dev/freehold/internal/tfprovider/atlas"
 )
@@ -60,6 +61,37 @@ func (c *cloud) workspace() func(command, config, want string) {
 			t.Fatalf("tofu %s: %v; want %q in:\n%s", command, err, want, out)
 		}
 	}
+}
+
+func TestFailoverArgument(t *testing.T) {
+	c := newCloud(t)
+	run := c.workspace()
+	cluster := &atlasv1.CephPool{Monitors: []string{"192.0.2.1"}, Pool: "vms", User: "server", Key: atlastest.CephKey}
+	must(client.StoragePools(c.Admin).Create(t.Context(), &atlasv1.StoragePool{
+		Metadata: meta.Metadata{Name: "ceph"}, Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph, Ceph: cluster},
+	}))
+	vms := client.VirtualMachines(c.Admin)
+	apply := func(argument, output string, want bool) {
+		t.Helper()
+		run("apply", fmt.Sprintf(`
+			resource "atlas_virtual_machine" "db" {
+				name         = "db"
+				owner        = "shop"
+				image        = "talos"
+				storage_pool = "ceph"
+				%s
+			}`, argument), output)
+		if got := must(vms.Get(t.Context(), "db")).Spec.Failover; got != want {
+			t.Fatalf("with %q, spec.failover = %t", argument, got)
+		}
+	}
+	const inPlace = "0 added, 1 changed, 0 destroyed"
+	apply("failover = true", "1 added", true)
+	apply("", inPlace, false)
+	must(vms.Patch(t.Context(), "db", []byte(`{"spec": {"failover": true}}`)))
+	apply("", "No changes", true)
+	apply("failover = false", inPlace, false)
+	apply("failover = true", inPlace, true)
 }
 
 func TestVolumes(t *testing.T) {

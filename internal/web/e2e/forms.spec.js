@@ -233,8 +233,12 @@ test("a Ceph pool is created and edited without showing its key", async ({ page,
   await ui.review("ceph-pool");
 
   await page.goto("/ui/new/virtual-machines");
+  const failover = page.getByLabel("Start the VM on another host");
+  await expect(page.getByLabel("Storage pool")).toBeVisible();
+  await expect(failover).toBeHidden();
   await ui.fill({ "Storage pool": "rbd" });
-  await expect(ui.main.locator(".equivalent")).toContainText("storagePool: rbd");
+  await failover.check();
+  await expect(ui.main.locator(".equivalent")).toContainText(/storagePool: rbd\s+failover: true/);
   await ui.review("new-vm-in-pool");
   await ui.click("Discard changes");
   await sandbox.cli("delete storage-pool rbd --wait=false");

@@ -297,7 +297,10 @@ func (h *Hypervisor) Kill(ctx context.Context, id string) error {
 }
 
 // revokeLaunch cancels any pending launch in dir. It returns launcher.ErrHeld if there is a process.
-func revokeLaunch(dir string) error {
+func revokeLaunch(dir string) error { return cancelLaunch(dir, (*launcher.Claim).Revoke) }
+
+// cancelLaunch is like revokeLaunch, and calls cancel to remove the plan.
+func cancelLaunch(dir string, cancel func(*launcher.Claim) error) error {
 	claim, err := launcher.OpenClaim(dir)
 	if errors.Is(err, os.ErrNotExist) || errors.Is(err, launcher.ErrRevoked) {
 		return nil
@@ -305,7 +308,7 @@ func revokeLaunch(dir string) error {
 	if err != nil {
 		return err
 	}
-	return errors.Join(claim.Revoke(), claim.Release())
+	return errors.Join(cancel(claim), claim.Release())
 }
 
 // Remove deletes the VM's runtime files and cgroup. It returns vm.ErrConflict if the VM is running.

@@ -225,7 +225,7 @@ func (h *Hypervisor) StopStorageDaemon(ctx context.Context, dir string) error {
 				return fmt.Errorf("stop the storage daemon: %w", err)
 			}
 		}
-		if err := revokeLaunch(dir); !errors.Is(err, launcher.ErrHeld) {
+		if err := cancelLaunch(dir, (*launcher.Claim).Suspend); !errors.Is(err, launcher.ErrHeld) {
 			return err
 		}
 		select {

@@ -23,7 +23,7 @@ func announce(link netlink.Link, a netip.Addr) error {
 	defer func() { _ = unix.Close(fd) }()
 	to := &unix.SockaddrLinklayer{Protocol: bigEndian(unix.ETH_P_ARP), Ifindex: link.Attrs().Index, Halen: 6}
 	copy(to.Addr[:], net.HardwareAddr{0xff, 0xff, 0xff, 0xff, 0xff, 0xff})
-	if err := unix.Sendto(fd, arpRequest(mac, a, a), 0, to); err != nil {
+	if err := unix.Sendto(fd, arpRequest(mac, a, a, epochTag{}), 0, to); err != nil {
 		return fmt.Errorf("announce %s: %w", a, err)
 	}
 	return nil

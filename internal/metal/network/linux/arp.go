@@ -45,7 +45,7 @@ func (n *namespace) openARP(link probeLink) (*arpSocket, error) {
 func (s *arpSocket) close() { _ = s.file.Close() }
 
 // ask asks the LAN who has a. It does not block.
-func (s *arpSocket) ask(a netip.Addr) error {
+func (s *arpSocket) ask(a netip.Addr, tag epochTag) error {
 	senders := []netip.Addr{netip.IPv4Unspecified()}
 	i := slices.IndexFunc(s.link.addresses, func(p netip.Prefix) bool { return p.Contains(a) })
 	if i >= 0 {
@@ -53,7 +53,7 @@ func (s *arpSocket) ask(a netip.Addr) error {
 		senders = append(senders, s.link.addresses[i].Addr())
 	}
 	for _, sender := range senders {
-		if err := s.send(sender, a); err != nil {
+		if err := s.send(sender, a, tag); err != nil {
 			return err
 		}
 	}
@@ -61,13 +61,13 @@ func (s *arpSocket) ask(a netip.Addr) error {
 }
 
 // send broadcasts one request. The socket may be closed concurrently.
-func (s *arpSocket) send(sender, target netip.Addr) error {
+func (s *arpSocket) send(sender, target netip.Addr, tag epochTag) error {
 	raw, err := s.file.SyscallConn()
 	if err != nil {
 		return fmt.Errorf("access the packet socket: %w", err)
 	}
 	closed := raw.Control(func(fd uintptr) {
-		err = unix.Sendto(int(fd), arpRequest(s.link.Attrs().HardwareAddr, sender, target), 0, s.broadcast)
+		err = unix.Sendto(int(fd), arpRequest(s.link.Attrs().HardwareAddr, sender, target, tag), 0, s.broadcast)
 	})
 	if err := errors.Join(closed, err); err != nil {
 		return fmt.Errorf("send an ARP request: %w", err)
@@ -101,9 +101,10 @@ const arpBytes = 28
 // arpHeader is the hardware type Ethernet, the protocol IPv4 and their address lengths.
 var arpHeader = []byte{0, 1, 8, 0, 6, 4}
 
-func arpRequest(mac net.HardwareAddr, sender, target netip.Addr) []byte {
-	operation, targetMAC := []byte{0, 1}, make([]byte, 6)
-	return slices.Concat(arpHeader, operation, mac, sender.AsSlice(), targetMAC, target.AsSlice())
+// arpRequest returns a request that has tag as its target hardware address, which other receivers ignore.
+func arpRequest(mac net.HardwareAddr, sender, target netip.Addr, tag epochTag) []byte {
+	operation := []byte{0, 1}
+	return slices.Concat(arpHeader, operation, mac, sender.AsSlice(), tag[:], target.AsSlice())
 }
 
 type arpPacket struct {

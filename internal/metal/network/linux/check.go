@@ -49,7 +49,7 @@ func Check(ctx context.Context, prefix, uplink string) []Finding {
 		return all
 	}
 	defer ns.close()
-	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkInterlock, checkLimits, checkWireGuard} {
+	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkEpochTable, checkInterlock, checkLimits, checkWireGuard} {
 		all = append(all, try(ns))
 	}
 	host, err := openNamespace(selfNamespace)
@@ -82,11 +82,21 @@ func checkTables(ns *namespace) Finding {
 	guest.Spec = metalv1.NetworkSpec{Egress: metalv1.EgressUplink, PublicIPv4: netip.MustParseAddr("192.0.2.1"), PublicMbps: 1}
 	guest.Spec.Firewall = metalv1.Firewall{Enabled: true, Ingress: []metalv1.FirewallRule{{Protocol: "tcp", Ports: "1-2", Prefixes: []netip.Prefix{all}}}}
 	var digest [sha256.Size]byte
-	_, err := ns.ensureTable("host", nil, digest, host.build)
+	_, err := ns.ensureTable(inetTable("host"), nil, digest, host.build)
 	if err == nil {
-		_, err = ns.ensureTable("guest", nil, digest, guest.build)
+		_, err = ns.ensureTable(inetTable("guest"), nil, digest, guest.build)
 	}
 	return finding("nftables", "load host and guest rules", err)
+}
+
+func checkEpochTable(ns *namespace) Finding {
+	example := epochClaim{netip.MustParseAddr("192.0.2.1"), newEpochTag("vm", 1)}
+	rules := epochRules{Uplinks: []string{"eth0"}, Claims: map[string]epochClaim{"fh1": example}}
+	_, err := ns.ensureTable(names{}.epochTable(), nil, digest(rules), func(r *ruleset) { rules.build(r, nil) })
+	if err != nil {
+		err = fmt.Errorf("VMs that can fail over need a kernel with CONFIG_NF_TABLES_ARP for their public addresses: %w", err)
+	}
+	return finding("ARP rules", "nftables family arp", err)
 }
 
 func checkInterlock(ns *namespace) Finding {

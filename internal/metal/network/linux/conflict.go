@@ -53,6 +53,9 @@ func (n *Network) watchAddresses(ctx context.Context) {
 
 // probeRound probes for the addresses that are due, and announces those whose rival has left.
 func (n *Network) probeRound(ctx context.Context, cs claims) error {
+	if err := n.shared.noteYielded(); err != nil {
+		return err
+	}
 	plan := n.shared.planRound(cs)
 	if plan == nil {
 		return nil
@@ -85,9 +88,12 @@ func (n *Network) probeRound(ctx context.Context, cs claims) error {
 // roundPlan is what the host knows at the start of a round.
 type roundPlan struct {
 	lan
-	// held has the addresses that the host answers for, which excludes those of VMs on standby.
+	// held has the addresses that the host answers for, which excludes those of VMs on standby and those
+	// that it has yielded.
 	held map[netip.Addr]bool
 	due  []netip.Addr
+	// tags has the tag for each held address of a VM that can fail over.
+	tags map[netip.Addr]epochTag
 	// local has the rivals that the host's own configuration shows.
 	local map[netip.Addr]string
 }
@@ -100,10 +106,12 @@ func (s *shared) planRound(cs claims) *roundPlan {
 	if s.view == nil {
 		return nil
 	}
-	plan := &roundPlan{held: map[netip.Addr]bool{}, local: map[netip.Addr]string{}}
+	plan := &roundPlan{held: map[netip.Addr]bool{}, tags: map[netip.Addr]epochTag{}, local: map[netip.Addr]string{}}
 	for veth, a := range s.public {
-		if s.view.index(veth) != 0 {
+		claim := s.epochs.claims[veth]
+		if s.view.index(veth) != 0 && !s.epochs.isYielded(claim) {
 			plan.held[a] = true
+			plan.tags[a] = claim.Tag
 		}
 	}
 	plan.due = cs.beginRound(plan.held)
@@ -119,13 +127,16 @@ func (s *shared) planRound(cs claims) *roundPlan {
 	return plan
 }
 
-// ifHeld calls send with s.mu held, unless the host has released a. A later packet would disturb the
-// host that the address has moved to.
+// ifHeld calls send with s.mu held, unless the host has released or yielded a. A later packet would
+// disturb the host that the address has moved to.
 func (s *shared) ifHeld(a netip.Addr, send func() error) error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.holds(a) {
 		return nil
+	}
+	if yielded, err := s.hasYielded(a); err != nil || yielded {
+		return err
 	}
 	return send()
 }
@@ -148,7 +159,7 @@ func (n *Network) findRivals(ctx context.Context, link probeLink, plan *roundPla
 	}
 	defer socket.close()
 	for _, a := range plan.due {
-		if err := n.shared.ifHeld(a, func() error { return socket.ask(a) }); err != nil {
+		if err := n.shared.ifHeld(a, func() error { return socket.ask(a, plan.tags[a]) }); err != nil {
 			return nil, err
 		}
 	}

@@ -97,6 +97,9 @@ func (r *resolver) resolve(req *dns.Msg, datagram bool) *dns.Msg {
 	if spec.Egress != metalv1.EgressUplink { // DNS can be used as a tunnel
 		return failure.SetRcode(req, dns.RcodeRefused)
 	}
+	if r.network.Isolated(r.services.slot) {
+		return failure.SetRcode(req, dns.RcodeServerFailure)
+	}
 	config, err := dns.ClientConfigFromFile(r.network.Resolvers)
 	if err != nil {
 		return failure.SetRcode(req, dns.RcodeServerFailure)

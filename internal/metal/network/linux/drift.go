@@ -140,12 +140,13 @@ func (n *Network) watchInside(a *attachment, ns *namespace) (stop func(), err er
 func (n *Network) repairDrift() {
 	hostChanged := n.hostChanged.Swap(false) || n.hostHealth.failing()
 	if hostChanged {
-		err := n.shared.recheck()
+		err := errors.Join(n.shared.recheck(), n.shared.disconnectIsolated())
 		newFault := n.hostHealth.record(err)
 		if newFault {
 			n.Log.Error("failed to repair the host's network; retrying", "error", err)
 		}
 	}
+	n.storeIsolation()
 	unserved, err := n.shared.unservedAddresses()
 	if err != nil {
 		n.Log.Warn("failed to check proxy ARP", "error", err)
@@ -219,6 +220,9 @@ func hasCarrier(l netlink.Link) bool { return l.Attrs().RawFlags&unix.IFF_LOWER_
 // Fault returns why the network of the running VM in slot does not work, or nil. It leaves out the
 // faults that PathFault and AddressFault return.
 func (n *Network) Fault(slot int) error {
+	if n.Isolated(slot) {
+		return ErrIsolated
+	}
 	a := n.attachment(slot)
 	if err := a.health.fault(); err != nil {
 		return fmt.Errorf("cannot repair the virtual machine's network: %w", err)
@@ -245,6 +249,9 @@ func (n *Network) Fault(slot int) error {
 // CheckConnected returns why the frames of the process in slot would not be forwarded, or nil. Unlike Fault, it
 // allows no time for the process to open its devices.
 func (n *Network) CheckConnected(slot int, nics []metalv1.BridgedNIC) error {
+	if n.Isolated(slot) {
+		return ErrIsolated
+	}
 	if n.isUnplugged(slot, nics) {
 		return errors.New("a tap device of the virtual machine is down or was replaced")
 	}

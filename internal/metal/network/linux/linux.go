@@ -39,8 +39,8 @@ type Config struct {
 	Uplink string
 	// BridgeUplinks names, by bridge, the ports that lead to the LAN, or [NoUplink]. For other bridges they are detected.
 	BridgeUplinks map[string][]string
-	// BaseDir, if set, is where the interface of the default route, the bridges to a LAN and the address
-	// conflicts are remembered across restarts.
+	// BaseDir, if set, is where the interface of the default route, the bridges to a LAN, the address
+	// conflicts and the isolated slots are remembered across restarts.
 	BaseDir string
 	// Resolvers is the path of resolv.conf. It defaults to /etc/resolv.conf.
 	Resolvers string
@@ -82,6 +82,7 @@ type Network struct {
 	firewall    firewallHealth
 	quota       quota
 	removed     purgeQueue
+	isolation   isolation
 	// conflicts has the other user of each public address that is in conflict. The map is never modified.
 	conflicts atomic.Pointer[map[netip.Addr]string]
 }
@@ -103,6 +104,8 @@ type attachment struct {
 	// unpluggedAt is when a tap device was first seen without a process, or nil.
 	unpluggedAt atomic.Pointer[time.Time]
 	ports       atomic.Pointer[portStatus]
+	// disconnected is set once SetIsolated has succeeded in isolating the slot.
+	disconnected atomic.Bool
 }
 
 // New returns a Network, which the caller must close.
@@ -126,6 +129,7 @@ func New(c Config) (*Network, error) {
 	n.shared.lastRoute = n.shared.storedRoute
 	n.loadState(bridgesFile, &n.shared.storedBestPorts)
 	n.loadConflicts()
+	n.loadIsolation()
 	// The first report to the server may precede Run.
 	if v, err := host.view(); err == nil {
 		n.shared.initBridgeState(v)
@@ -217,7 +221,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 		routed.Spec.MeshIPv4 = netip.Addr{}
 		routed.Spec.MeshIPv6 = netip.Addr{}
 	}
-	host, err := n.shared.ensure(want.Slot, routed.Spec)
+	host, err := n.shared.ensure(want.Slot, routed.Spec, epochClaimOf(want))
 	if err != nil {
 		return network.Link{}, err
 	}
@@ -534,6 +538,8 @@ func (n *Network) Remove(_ context.Context, slot int) error {
 		return fmt.Errorf("remove network of slot %d: %w", slot, err)
 	}
 	a.reset()
+	n.endIsolation(a, slot)
+	n.storeIsolation()
 	n.removed.add(slot, owners)
 	if flowsErr != nil {
 		n.Log.Warn("failed to delete the conntrack entries of a removed VM", "slot", slot, "error", flowsErr)

@@ -121,7 +121,7 @@ func (s *arpSocket) askGuest(mesh netip.Addr, probe bool) (hasMesh, hasPrivate b
 		sender = netip.IPv4Unspecified()
 	}
 	// In this order, a slow guest never seems to have only its private address.
-	if s.send(sender, mesh) != nil || s.send(gateway4, guest4) != nil {
+	if s.send(sender, mesh, epochTag{}) != nil || s.send(gateway4, guest4, epochTag{}) != nil {
 		return false, false
 	}
 	_ = s.listen(guestReplyWait, func(p arpPacket) bool {

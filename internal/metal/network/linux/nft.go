@@ -33,12 +33,16 @@ func growBuffers(c *nl.Conn) error {
 	return errors.Join(c.SetReadBuffer(size), c.SetWriteBuffer(size))
 }
 
-func (n *namespace) newRuleset(table string) (*ruleset, error) {
+func inetTable(name string) *nftables.Table {
+	return &nftables.Table{Name: name, Family: nftables.TableFamilyINet}
+}
+
+func (n *namespace) newRuleset(table *nftables.Table) (*ruleset, error) {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd), nftables.WithSockOptions(growBuffers))
 	if err != nil {
 		return nil, fmt.Errorf("open nftables: %w", err)
 	}
-	r := &ruleset{conn: conn, table: &nftables.Table{Name: table, Family: nftables.TableFamilyINet}}
+	r := &ruleset{conn: conn, table: table}
 	// Add the table first so that deleting it cannot fail.
 	conn.AddTable(r.table)
 	conn.DelTable(r.table)
@@ -74,14 +78,13 @@ func (r *ruleset) rule(c *nftables.Chain, parts ...[]expr.Any) {
 }
 
 // deleteTable deletes a table if it exists.
-func (n *namespace) deleteTable(table string) error {
+func (n *namespace) deleteTable(table *nftables.Table) error {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
 	if err != nil {
 		return fmt.Errorf("open nftables: %w", err)
 	}
-	t := &nftables.Table{Name: table, Family: nftables.TableFamilyINet}
-	conn.AddTable(t)
-	conn.DelTable(t)
+	conn.AddTable(table)
+	conn.DelTable(table)
 	return conn.Flush()
 }
 
@@ -95,7 +98,8 @@ type appliedTable struct {
 
 // ensureTable rewrites the table unless both its inputs, identified by digest, and its kernel state
 // still match prev. It returns the value to pass as prev next time.
-func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.Size]byte, build func(*ruleset)) (*appliedTable, error) {
+func (n *namespace) ensureTable(table *nftables.Table, prev *appliedTable, digest [sha256.Size]byte, build func(*ruleset)) (*appliedTable, error) {
+	name := table.Name
 	q, err := n.queryTables()
 	if err != nil {
 		return nil, fmt.Errorf("open nftables: %w", err)
@@ -110,7 +114,7 @@ func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.
 			return prev, nil
 		}
 		// The generation covers all tables, so this one may be unchanged.
-		fingerprint, err := q.fingerprint(name, prev.staticSets)
+		fingerprint, err := q.fingerprint(table, prev.staticSets)
 		if err == nil && fingerprint == prev.fingerprint {
 			return &appliedTable{digest, generation, fingerprint, prev.staticSets}, nil
 		}
@@ -119,7 +123,7 @@ func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.
 	if err != nil {
 		return nil, err
 	}
-	r, err := n.newRuleset(name)
+	r, err := n.newRuleset(table)
 	if err != nil {
 		return nil, err
 	}
@@ -130,7 +134,7 @@ func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.
 	if err := r.conn.Flush(); err != nil {
 		return nil, fmt.Errorf("write table %s: %w", name, err)
 	}
-	fingerprint, err := q.fingerprint(name, r.staticSets)
+	fingerprint, err := q.fingerprint(table, r.staticSets)
 	if err != nil {
 		return nil, fmt.Errorf("read table %s: %w", name, err)
 	}
@@ -155,19 +159,19 @@ func (n *namespace) queryTables() (*nftQuery, error) {
 
 func (t *nftQuery) close() { _ = t.conn.Close() }
 
-func (t *nftQuery) request(message uint16, flags nl.HeaderFlags, attributes ...nl.Attribute) ([]nl.Message, error) {
+func (t *nftQuery) request(family nftables.TableFamily, message uint16, flags nl.HeaderFlags, attributes ...nl.Attribute) ([]nl.Message, error) {
 	data, err := nl.MarshalAttributes(attributes)
 	if err != nil {
 		return nil, fmt.Errorf("encode netlink attributes: %w", err)
 	}
 	return t.conn.Execute(nl.Message{
 		Header: nl.Header{Type: nl.HeaderType(unix.NFNL_SUBSYS_NFTABLES<<8 | message), Flags: nl.Request | flags},
-		Data:   append([]byte{unix.NFPROTO_INET, 0, 0, 0}, data...),
+		Data:   append([]byte{byte(family), 0, 0, 0}, data...),
 	})
 }
 
 func (t *nftQuery) generation() (uint32, error) {
-	replies, err := t.request(unix.NFT_MSG_GETGEN, 0)
+	replies, err := t.request(nftables.TableFamilyUnspecified, unix.NFT_MSG_GETGEN, 0)
 	if err != nil {
 		return 0, fmt.Errorf("read nftables generation: %w", err)
 	}
@@ -186,25 +190,25 @@ func (t *nftQuery) generation() (uint32, error) {
 }
 
 // fingerprint hashes the table's flags, chains, rules and sets, and the elements of the named sets.
-func (t *nftQuery) fingerprint(table string, sets []string) (sum [sha256.Size]byte, err error) {
+func (t *nftQuery) fingerprint(table *nftables.Table, sets []string) (sum [sha256.Size]byte, err error) {
 	h := sha256.New()
 	name := func(as uint16, s string) nl.Attribute { return nl.Attribute{Type: as, Data: append([]byte(s), 0)} }
 	dump := func(message uint16, attributes ...nl.Attribute) error {
-		replies, err := t.request(message, nl.Dump, attributes...)
+		replies, err := t.request(table.Family, message, nl.Dump, attributes...)
 		for _, m := range replies {
 			// A request without attributes returns the objects of all tables, so hash only those that name
 			// this one. Skip the four-byte header, which contains the generation.
-			if len(attributes) > 0 || bytes.Contains(m.Data, append([]byte(table), 0)) {
+			if len(attributes) > 0 || bytes.Contains(m.Data, append([]byte(table.Name), 0)) {
 				h.Write(m.Data[4:])
 			}
 		}
 		return err
 	}
 	err = errors.Join(dump(unix.NFT_MSG_GETTABLE), dump(unix.NFT_MSG_GETCHAIN))
-	err = errors.Join(err, dump(unix.NFT_MSG_GETRULE, name(unix.NFTA_RULE_TABLE, table)))
-	err = errors.Join(err, dump(unix.NFT_MSG_GETSET, name(unix.NFTA_SET_TABLE, table)))
+	err = errors.Join(err, dump(unix.NFT_MSG_GETRULE, name(unix.NFTA_RULE_TABLE, table.Name)))
+	err = errors.Join(err, dump(unix.NFT_MSG_GETSET, name(unix.NFTA_SET_TABLE, table.Name)))
 	for _, s := range sets {
-		err = errors.Join(err, dump(unix.NFT_MSG_GETSETELEM, name(unix.NFTA_SET_ELEM_LIST_TABLE, table), name(unix.NFTA_SET_ELEM_LIST_SET, s)))
+		err = errors.Join(err, dump(unix.NFT_MSG_GETSETELEM, name(unix.NFTA_SET_ELEM_LIST_TABLE, table.Name), name(unix.NFTA_SET_ELEM_LIST_SET, s)))
 	}
 	h.Sum(sum[:0])
 	return sum, err

@@ -52,6 +52,12 @@ func (s *shared) ensurePorts(want network.Attachment) (*portStatus, error) {
 			s.invalidate()
 			return nil, err
 		}
+		if s.network.Isolated(want.Slot) {
+			if err := s.disconnectPort(port); err != nil {
+				return nil, err
+			}
+			continue
+		}
 		status.fault = cmp.Or(status.fault, s.connectPort(port, nic))
 	}
 	return status, nil

@@ -41,18 +41,22 @@ type probeLink struct {
 }
 
 // checkUnclaimed returns a [*network.ConflictError] if something else on the LAN has the VM's public
-// address. It does nothing if the slot already has the address.
+// address. It does nothing if the slot already has the address or is isolated.
 func (n *Network) checkUnclaimed(ctx context.Context, want network.Attachment) error {
 	a := want.Spec.PublicIPv4
-	if !want.Probe || !a.IsValid() {
+	if !want.Probe || !a.IsValid() || n.Isolated(want.Slot) {
 		return nil
 	}
-	return n.ProbeAddress(ctx, a)
+	return n.probeAddress(ctx, a, epochClaimOf(want).Tag)
 }
 
 // ProbeAddress returns a [*network.ConflictError] if something other than a VM on this host has the IPv4
 // address a, and [network.ErrUplinkDown] if it cannot tell. It changes nothing.
 func (n *Network) ProbeAddress(ctx context.Context, a netip.Addr) error {
+	return n.probeAddress(ctx, a, epochTag{})
+}
+
+func (n *Network) probeAddress(ctx context.Context, a netip.Addr, tag epochTag) error {
 	plan, err := n.shared.planProbe(a)
 	if err != nil {
 		return err
@@ -62,7 +66,7 @@ func (n *Network) ProbeAddress(ctx context.Context, a netip.Addr) error {
 		if owner != "" {
 			break
 		}
-		if owner, err = n.probe(ctx, link, a, plan.ownMACs); err != nil {
+		if owner, err = n.probe(ctx, link, a, tag, plan.ownMACs); err != nil {
 			return fmt.Errorf("probe for %s on %s: %w", a, link.Attrs().Name, err)
 		}
 	}
@@ -128,14 +132,14 @@ func (s *shared) inspectLAN() lan {
 }
 
 // probe describes another machine on link that uses a or is probing for it. It returns "" if there is none.
-func (n *Network) probe(ctx context.Context, link probeLink, a netip.Addr, ownMACs map[string]bool) (owner string, err error) {
+func (n *Network) probe(ctx context.Context, link probeLink, a netip.Addr, tag epochTag, ownMACs map[string]bool) (owner string, err error) {
 	socket, err := n.host.openARP(link)
 	if err != nil {
 		return "", err
 	}
 	defer socket.close()
 	for range probeCount {
-		if err := socket.ask(a); err != nil {
+		if err := socket.ask(a, tag); err != nil {
 			return "", err
 		}
 		err = socket.listen(probeInterval, func(p arpPacket) bool {

@@ -25,6 +25,7 @@ const maxConnections = 32
 // services are the DHCP, router advertisement, DNS and metadata servers of one guest.
 type services struct {
 	id      string
+	slot    int
 	mac     string
 	tap     int
 	current atomic.Pointer[serviceConfig]
@@ -61,7 +62,7 @@ func (n *Network) ensureServices(a *attachment, tap int, want network.Attachment
 		s.close()
 		a.services = nil
 	}
-	s := &services{id: want.ID, mac: want.MAC, tap: tap}
+	s := &services{id: want.ID, slot: want.Slot, mac: want.MAC, tap: tap}
 	s.ctx, s.cancel = context.WithCancel(context.Background())
 	s.current.Store(config)
 	if err := n.openServices(a.ns, a.table, s); err != nil {

@@ -42,6 +42,7 @@ type shared struct {
 	interlock, portFilters tcFilters
 	// public maps veth names to public addresses. It is loaded from nftables on first use.
 	public map[string]netip.Addr
+	epochs epochs
 	// access has the result of hostAccess for each slot that has any. After a restart, a VM opens no new
 	// connection to the host until its network has been configured again.
 	access map[int][]metalv1.FirewallRule
@@ -77,13 +78,20 @@ type hostInfo struct {
 func (s *shared) invalidate() { s.refreshedAt = time.Time{} }
 
 // ensure configures the shared state and assigns or releases the slot's public address.
-func (s *shared) ensure(slot int, spec metalv1.NetworkSpec) (hostInfo, error) {
+func (s *shared) ensure(slot int, spec metalv1.NetworkSpec, claim epochClaim) (hostInfo, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.refreshAndRepair(); err != nil {
 		return hostInfo{}, err
 	}
-	if err := s.setPublic(slot, spec.PublicIPv4); err != nil {
+	public := spec.PublicIPv4
+	if s.network.Isolated(slot) {
+		public = netip.Addr{}
+	}
+	if err := s.setPublic(slot, public); err != nil {
+		return hostInfo{}, err
+	}
+	if err := s.setEpoch(slot, claim); err != nil {
 		return hostInfo{}, err
 	}
 	if err := s.setAccess(slot, hostAccess(spec, s.info.addresses, s.server)); err != nil {
@@ -107,10 +115,13 @@ func (s *shared) refreshAndRepair() error {
 	return err
 }
 
-// repair installs the host's table and its interlock, and then enables forwarding.
+// repair installs the host's tables and the interlock, and then enables forwarding.
 func (s *shared) repair() (err error) {
 	s.inUse = true
 	if err := s.ensureTable(); err != nil {
+		return err
+	}
+	if err := s.ensureEpochTable(); err != nil {
 		return err
 	}
 	if s.interlock == nil {
@@ -190,7 +201,7 @@ func (s *shared) ensureTable() error {
 	}
 	rules.Bridges, rules.Ports = s.connectedPorts()
 	sum := digest(rules)
-	table, err := n.host.ensureTable(n.table(), s.table, sum, func(r *ruleset) {
+	table, err := n.host.ensureTable(inetTable(n.table()), s.table, sum, func(r *ruleset) {
 		if s.table != nil && s.table.digest == sum {
 			n.Log.Warn("another process changed the host's nftables table; restoring it", "table", n.table())
 		}
@@ -211,10 +222,15 @@ func (s *shared) refresh() error {
 		if err != nil {
 			return err
 		}
+		stored, err := n.host.readEpochTable(n.epochTable())
+		if err != nil {
+			return err
+		}
 		if s.view, err = n.host.view(); err != nil {
 			return err
 		}
 		s.public = public
+		s.adoptEpochs(stored)
 		s.initBridgeState(s.view)
 	} else if err := s.view.read(); err != nil {
 		return err
@@ -333,6 +349,9 @@ func (s *shared) attach(want network.Attachment) error {
 		}
 		link.Attrs().Group = group
 	}
+	if n.Isolated(want.Slot) {
+		return s.disconnect(want.Slot)
+	}
 	if link.Attrs().MTU != s.info.mtu || link.Attrs().Flags&net.FlagUp == 0 {
 		if err := v.ensureUp(name, s.info.mtu); err != nil {
 			return err
@@ -389,7 +408,8 @@ func (s *shared) attach(want network.Attachment) error {
 }
 
 // ensureProxyARP adds a proxy ARP entry for a on each uplink. It announces the entry if it is new, or
-// if the link has come back or has changed its MAC address, unless another machine uses a.
+// if the link has come back or has changed its MAC address, unless another machine uses a or the host
+// has yielded it.
 func (s *shared) ensureProxyARP(a netip.Addr) error {
 	_, inConflict := (*s.network.conflicts.Load())[a]
 	for _, uplink := range s.info.uplinks {
@@ -414,6 +434,9 @@ func (s *shared) ensureProxyARP(a netip.Addr) error {
 			if s.announced[e] == mac || !s.view.isConnected(link) || inConflict {
 				return nil
 			}
+			if yielded, err := s.hasYielded(a); err != nil || yielded {
+				return err
+			}
 			return announce(link, a)
 		})
 		if err != nil {
@@ -436,6 +459,9 @@ func (s *shared) detach(slot int) error {
 	}
 	defer s.invalidate()
 	if err := s.setPublic(slot, netip.Addr{}); err != nil {
+		return err
+	}
+	if err := s.setEpoch(slot, epochClaim{}); err != nil {
 		return err
 	}
 	if err := s.setAccess(slot, nil); err != nil {
@@ -466,7 +492,10 @@ func (s *shared) deleteTableIfUnused() error {
 	}
 	s.table = nil
 	s.inUse = false
-	if err := s.network.host.deleteTable(s.network.table()); err != nil {
+	if err := s.ensureEpochTable(); err != nil {
+		return err
+	}
+	if err := s.network.host.deleteTable(inetTable(s.network.table())); err != nil {
 		return fmt.Errorf("remove table %s: %w", s.network.table(), err)
 	}
 	return s.view.deleteBlackhole(s.network.uncheckedMark())
@@ -504,7 +533,7 @@ func (n *namespace) publicAddresses(table string) (map[string]netip.Addr, error)
 		return nil, fmt.Errorf("open nftables: %w", err)
 	}
 	public := map[string]netip.Addr{}
-	set, err := conn.GetSetByName(&nftables.Table{Name: table, Family: nftables.TableFamilyINet}, publicAddressMap)
+	set, err := conn.GetSetByName(inetTable(table), publicAddressMap)
 	if errors.Is(err, os.ErrNotExist) {
 		return public, nil
 	}

@@ -91,14 +91,14 @@ func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore f
 	return group.Wait()
 }
 
-// restoreTable rewrites the host's table if it is in use and has changed.
+// restoreTable rewrites the host's tables if they are in use and have changed.
 func (s *shared) restoreTable() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.inUse {
 		return nil
 	}
-	return s.ensureTable()
+	return errors.Join(s.ensureTable(), s.ensureEpochTable())
 }
 
 const guestTableName = "freehold"
@@ -141,7 +141,7 @@ func (t *guestTable) ensure(rules *guestRules) (err error) {
 	}
 	if t.rules != nil {
 		t.rules.MeshNAT = t.meshNAT.Load() && t.rules.Spec.MeshIPv4.IsValid()
-		t.applied, err = t.ns.ensureTable(guestTableName, t.applied, digest(t.rules), t.rules.build)
+		t.applied, err = t.ns.ensureTable(inetTable(guestTableName), t.applied, digest(t.rules), t.rules.build)
 	}
 	return err
 }

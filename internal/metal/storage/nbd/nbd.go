@@ -58,6 +58,8 @@ type request struct {
 	// awaitsPayload is set until the data or the status has arrived.
 	awaitsPayload bool
 	done          bool
+	// failed is set if the server has reported an error.
+	failed bool
 }
 
 // send starts a request without waiting for its reply.
@@ -91,6 +93,18 @@ func (c *Client) call(r *request) error {
 		return err
 	}
 	return c.await(r)
+}
+
+// Ping reads the first sector, and returns nil once the server has replied, even with an error. The client is
+// unusable afterward.
+func (c *Client) Ping() error {
+	const sectorSize = 512
+	r := c.newRead(0, make([]byte, sectorSize))
+	err := c.call(r)
+	if r.failed {
+		return nil
+	}
+	return err
 }
 
 // drain waits until at most n requests are pending.
@@ -185,6 +199,7 @@ func (c *Client) receiveStatus(r *request, length uint32) error {
 
 // failure converts an error number of the protocol, which equals that of Linux.
 func (r *request) failure(number uint32) error {
+	r.failed = true
 	return fmt.Errorf("access the disk at offset %d: %w", r.offset, syscall.Errno(number))
 }
 

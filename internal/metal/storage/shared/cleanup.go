@@ -138,7 +138,7 @@ func checkNoOtherWriter(ctx context.Context, client ceph.Client, l layout) error
 		return fmt.Errorf("list the locks of %s: %w", client.Spec(active.Ref), err)
 	}
 	for _, lock := range locks {
-		if lock.IP() != sourceAddress(client.Monitors[0]) {
+		if lock.IP() != ceph.SourceAddress(client.Monitors[0]) {
 			return conflictf("the machine at %s is writing to the disk", lock.IP())
 		}
 	}

@@ -5,8 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"net"
-	"net/netip"
 	"os/exec"
 	"slices"
 	"strings"
@@ -126,7 +124,7 @@ func (d *Disks) ListKeys(ctx context.Context, pool, monitor string) (*metalv1.St
 	if len(errs) > 0 {
 		return nil, &vm.InvalidError{Errors: errs}
 	}
-	list := &metalv1.StorageKeyList{Keys: []metalv1.StorageKey{}, Address: sourceAddress(monitor)}
+	list := &metalv1.StorageKeyList{Keys: []metalv1.StorageKey{}, Address: ceph.SourceAddress(monitor)}
 	if err := d.checkHost(ctx); err != nil {
 		list.Fault = err.Error()
 	}
@@ -149,20 +147,6 @@ func (d *Disks) ListKeys(ctx context.Context, pool, monitor string) (*metalv1.St
 		return nil
 	})
 	return list, err
-}
-
-// sourceAddress returns the address that the host's routes choose for a monitor, or the zero value. It sends nothing.
-func sourceAddress(monitor string) netip.Addr {
-	remote, err := netip.ParseAddrPort(monitor)
-	if err != nil {
-		return netip.Addr{}
-	}
-	conn, err := net.DialUDP("udp", nil, net.UDPAddrFromAddrPort(remote))
-	if err != nil {
-		return netip.Addr{}
-	}
-	defer conn.Close()
-	return conn.LocalAddr().(*net.UDPAddr).AddrPort().Addr().Unmap()
 }
 
 // checkHost is like [CheckHost], but remembers a success.

@@ -1,6 +1,7 @@
 package shared
 
 import (
+	"bytes"
 	"context"
 	"encoding/json"
 	"errors"
@@ -103,7 +104,7 @@ func (d *Disks) Open(ctx context.Context, r *vm.Record, disk vm.SharedDisk) (soc
 		if err != nil || (runs && has == want.with(client)) {
 			return err
 		}
-		// Growth needs the image's lock, which a dead daemon does not give up.
+		// Growth needs the image's lock, which a dead daemon does not release.
 		if active.Bytes < want.Bytes && !runs {
 			if err := claim(ctx, r, client, want.with(client)); err != nil {
 				return err
@@ -121,7 +122,7 @@ func (d *Disks) Open(ctx context.Context, r *vm.Record, disk vm.SharedDisk) (soc
 // with returns o with the key digest and the address of a daemon that uses client.
 func (o openDisk) with(client ceph.Client) openDisk {
 	o.KeyDigest = ceph.KeyDigest(client.Key)
-	o.Address = sourceAddress(client.Monitors[0])
+	o.Address = ceph.SourceAddress(client.Monitors[0])
 	return o
 }
 
@@ -200,7 +201,7 @@ func (d *Disks) writeConfig(dir string, uid int, client ceph.Client) error {
 		// cannot blocklist another host.
 		"rbd_blocklist_on_break_lock=false")
 	path := filepath.Join(dir, configName)
-	if err := errors.Join(atomicfile.Write(path, config, 0o400), os.Chown(path, uid, d.UIDBase)); err != nil {
+	if err := errors.Join(writeIfChanged(path, config, 0o400), os.Chown(path, uid, d.UIDBase)); err != nil {
 		return fmt.Errorf("write the configuration of a shared disk: %w", err)
 	}
 	return nil
@@ -211,12 +212,33 @@ func (d *Disks) writeState(dir string, uid int, state openDisk) error {
 	run := filepath.Dir(filepath.Join(dir, adminSocket))
 	data, _ := json.Marshal(state) // plain data, always encodable
 	err := errors.Join(
-		os.RemoveAll(run), os.Mkdir(run, 0o700), os.Chown(run, uid, d.UIDBase),
-		atomicfile.Write(filepath.Join(dir, stateName), data, 0o600))
+		ensureEmptyDir(run), os.Chown(run, uid, d.UIDBase),
+		writeIfChanged(filepath.Join(dir, stateName), data, 0o600))
 	if err != nil {
 		return fmt.Errorf("write the state of a shared disk: %w", err)
 	}
 	return nil
+}
+
+// writeIfChanged is like [atomicfile.Write], but needs no free space if the content is unchanged. A daemon can
+// therefore be replaced while the host's disk is full.
+func writeIfChanged(path string, data []byte, perm os.FileMode) error {
+	if has, err := os.ReadFile(path); err == nil && bytes.Equal(has, data) {
+		return atomicfile.SyncDir(filepath.Dir(path)) // the write may have been interrupted
+	}
+	return atomicfile.Write(path, data, perm)
+}
+
+// ensureEmptyDir creates or empties dir. It keeps a directory that exists, because there may be no space to create it again.
+func ensureEmptyDir(dir string) error {
+	entries, err := os.ReadDir(dir)
+	if errors.Is(err, os.ErrNotExist) {
+		return os.Mkdir(dir, 0o700)
+	}
+	for _, e := range entries {
+		err = errors.Join(err, os.RemoveAll(filepath.Join(dir, e.Name())))
+	}
+	return err
 }
 
 // Reopen implements [vm.SharedStorage].

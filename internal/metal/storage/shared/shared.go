@@ -148,6 +148,8 @@ func explain(pool string, err error) error {
 		return unavailablef("storage pool %s does not respond to this host, or is full", pool)
 	case errors.Is(err, ceph.ErrDenied):
 		return unavailablef("storage pool %s refuses this host's key", pool)
+	case errors.Is(err, ceph.ErrBlocked):
+		return unavailablef("this host is fenced off from storage pool %s", pool)
 	case errors.Is(err, ceph.ErrFull):
 		return unavailablef("storage pool %s is full", pool)
 	case errors.Is(err, ceph.ErrNotInstalled):

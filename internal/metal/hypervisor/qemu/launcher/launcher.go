@@ -4,6 +4,7 @@
 package launcher
 
 import (
+	"bytes"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -86,8 +87,11 @@ func (c *Claim) SetPlan(p Plan) error {
 		return fmt.Errorf("encode launch plan: %w", err)
 	}
 	path := filepath.Join(filepath.Dir(c.file.Name()), planName)
-	if err := os.WriteFile(path+".new", data, 0o600); err != nil {
-		return fmt.Errorf("write launch plan: %w", err)
+	suspended, _ := os.ReadFile(path + ".new") // usually, there is none
+	if !bytes.Equal(suspended, data) {
+		if err := os.WriteFile(path+".new", data, 0o600); err != nil {
+			return fmt.Errorf("write launch plan: %w", err)
+		}
 	}
 	if err := os.Rename(path+".new", path); err != nil {
 		return fmt.Errorf("install launch plan: %w", err)
@@ -101,6 +105,15 @@ func (c *Claim) Revoke() error {
 		if err := os.Remove(filepath.Join(filepath.Dir(c.file.Name()), name)); err != nil && !errors.Is(err, os.ErrNotExist) {
 			return fmt.Errorf("revoke launch plan: %w", err)
 		}
+	}
+	return nil
+}
+
+// Suspend is like Revoke, but keeps the plan's file, so that setting the same plan again needs no free space.
+func (c *Claim) Suspend() error {
+	path := filepath.Join(filepath.Dir(c.file.Name()), planName)
+	if err := os.Rename(path, path+".new"); err != nil && !errors.Is(err, os.ErrNotExist) {
+		return fmt.Errorf("suspend launch plan: %w", err)
 	}
 	return nil
 }

@@ -45,6 +45,32 @@ func newVMDir(t *testing.T, p Plan) string {
 	return dir
 }
 
+func TestSuspendedPlanIsReusedWithoutWriting(t *testing.T) {
+	dir := newVMDir(t, plan("/bin/true"))
+	path := filepath.Join(dir, planName)
+	written := time.Unix(1, 0)
+	c, err := OpenClaim(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(os.Chtimes(path, written, written), c.Suspend(), c.Suspend(), c.Release()); err != nil {
+		t.Fatal(err)
+	}
+	if out, err := run(t, dir); err == nil || !strings.Contains(out, ErrRevoked.Error()) {
+		t.Fatalf("suspended: %v %s", err, out)
+	}
+	c, err = OpenClaim(dir)
+	if err != nil {
+		t.Fatal(err)
+	}
+	if err := errors.Join(c.SetPlan(plan("/bin/true")), c.Release()); err != nil {
+		t.Fatal(err)
+	}
+	if info, err := os.Stat(path); err != nil || !info.ModTime().Equal(written) {
+		t.Errorf("the plan was written again: %v, %v", info, err)
+	}
+}
+
 func TestRevoke(t *testing.T) {
 	mark := filepath.Join(t.TempDir(), "mark")
 	dir := newVMDir(t, plan("/bin/touch", mark))

@@ -7,6 +7,7 @@ import { ObjectCard, ObjectList } from "../list.js";
 import { useLoader } from "../live.js";
 import { Bar, Card, Facts, time } from "../ui.js";
 import { Usage } from "../usage.js";
+import { HostLoss } from "./failover.js";
 import { ActiveMigrations } from "./migrations.js";
 
 /** @param {API.Host} host */
@@ -100,6 +101,12 @@ function Cards({ names }) {
   `;
 }
 
+/** @param {API.Condition} fence */
+function describeFence({ status, reason }) {
+  if (reason === "Lifting") return "The fence is being lifted";
+  return status === "True" ? "Fenced" : "Being fenced";
+}
+
 /** @param {API.Bridge} bridge */
 function describeBridge({ name, up, vlanFiltering }) {
   if (!up) return `${name} (down)`;
@@ -109,11 +116,13 @@ function describeBridge({ name, up, vlanFiltering }) {
 /** @param {UI.TabProps<"Host">} props */
 function Overview({ target, object: host }) {
   const { registration, versions = {}, certificate, unknownVMs, features = {} } = host.status;
+  const fence = conditionOf(host, "Fenced");
   const offered = [features.uefi && "UEFI", features.secureBoot && "Secure Boot", features.tpm && "TPM"];
   const facts = {
     Address: registration?.address,
     Architecture: registration?.architecture,
     Scheduling: scheduling(host),
+    "Shared storage": fence && describeFence(fence),
     "Optional VM hardware": offered.filter(Boolean).join(", ") || "None",
     Bridges: features.bridges?.map(describeBridge).join(", "),
     ...Object.fromEntries(Object.entries(versions).map(([name, version]) => [label(name), version])),
@@ -136,6 +145,7 @@ function Overview({ target, object: host }) {
       filter=${{ host: target.name }}
       more=${pageOf(target, "vms")}
     />
+    <${HostLoss} host=${target.name} />
     <${Usage} host=${target.name} />
   `;
 }
@@ -194,7 +204,7 @@ export const hostViews = {
     tabs: () => ({ vms: ["Virtual machines", HostVMs] }),
     deletion: (target) => ({
       danger:
-        "The host loses its access, and must join again to be used. If you force the deletion, its VMs and volumes become lost, and the VMs are not stopped, so power the host off first.",
+        "The host loses its access, and must join again to be used. If you force the deletion, its VMs and volumes become lost unless they fail over, and the VMs are not stopped, so power the host off first.",
       confirm: target.name,
       fields: [{ name: "force", type: "checkbox", label: "Delete it even if it has VMs, volumes or load balancers" }],
     }),

@@ -10,6 +10,7 @@ import { useLoader, useTask } from "../live.js";
 import { useParams } from "../router.js";
 import { sizeFields, sizeOf } from "../sizes.js";
 import { Loaded, Notice } from "../ui.js";
+import { failoverField } from "./failover.js";
 import { deviceFields, discOptions, firmwares, isISO } from "./hardware.js";
 import { NetworkPicker } from "./networks.js";
 import { keyLines, ownSSHKeys } from "./sshkeys.js";
@@ -68,6 +69,7 @@ export function manifest(values) {
     ...sourceOf(values),
     ...sizeOf(values),
     storagePool: values.storagePool || undefined,
+    failover: values.failover ? true : undefined,
     volumes: values.volumes ? splitList(values.volumes).map((name) => ({ name })) : undefined,
     placement: values.hostSelector ? { hostSelector: values.hostSelector } : undefined,
     network: networkOf(values),
@@ -82,10 +84,11 @@ export function manifest(values) {
 }
 
 async function loadChoices() {
-  const [catalog, stored, pools, keys] = await Promise.all([
+  const [catalog, stored, pools, storagePools, keys] = await Promise.all([
     api.get("/image-catalog"),
     listAll("/images"),
     listAll("/summaries", { kind: "AddressPool" }),
+    listAll("/storage-pools"),
     ownSSHKeys(),
   ]);
   const disks = stored.filter((image) => !isISO(image));
@@ -101,6 +104,7 @@ async function loadChoices() {
     images,
     suggestedImage: (ready?.metadata ?? catalog.items[0])?.name,
     pools: pools.map(({ name }) => name),
+    sharedPools: storagePools.filter(({ spec }) => spec.driver === "ceph").map(({ metadata }) => metadata.name),
     keys,
   };
 }
@@ -163,7 +167,7 @@ const poolField = (pools, defaultPool) => ({
 });
 
 /** @param {Awaited<ReturnType<typeof loadChoices>>} props */
-function VMForm({ stored, images, suggestedImage, pools, keys }) {
+function VMForm({ stored, images, suggestedImage, pools, sharedPools, keys }) {
   const { image: linked, snapshot, backup, nics } = useParams();
   const iso = stored.filter(isISO).find(({ metadata }) => metadata.name === linked)?.metadata.name;
   const image = linked && !iso ? linked : suggestedImage;
@@ -239,6 +243,10 @@ function VMForm({ stored, images, suggestedImage, pools, keys }) {
       path: "spec.storagePool",
       fallback: () => defaults?.storagePool ?? "local",
       help: "Stores the boot disk. Cannot be changed later.",
+    },
+    {
+      ...failoverField,
+      when: (values) => Boolean(values.failover) || sharedPools.includes(values.storagePool ?? defaults?.storagePool),
     },
     poolField(pools, defaults?.network?.addressPool),
     { name: "hostSelector", label: "Host selector", path: "spec.placement", placeholder: "key=value" },

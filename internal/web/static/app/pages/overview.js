@@ -7,6 +7,7 @@ import { useLoader, useQuery } from "../live.js";
 import { remedy } from "../remedies.js";
 import { Badge, Bar, Card, Empty, healthValues, Loaded, Notice, ObjectLink, Page, Status, time } from "../ui.js";
 import { DifferencesNotice } from "./differences.js";
+import { RegionFailover } from "./failover.js";
 import { FirstSteps } from "./first-steps.js";
 import { AvailableCapacity } from "./hosts.js";
 
@@ -127,6 +128,7 @@ export function OverviewPage() {
                   <${Bar} name="Machines in use" format=${String} value=${assigned} max=${total(counts.Machine)} />
                 </div>
               <//>
+              <${RegionFailover} />
               <${Feed}
                 title="Recent changes"
                 params=${{ kind: recentKinds, sort: "updated", limit: 8 }}

@@ -7,6 +7,7 @@ import { useLoader } from "../live.js";
 import { useParams, withParams } from "../router.js";
 import { buildTopology, tenantImpact } from "../topology.js";
 import { Badge, Card, Empty, healthIcons, Icon, Loaded, ObjectLink, Page, pageNumber, Pager } from "../ui.js";
+import { useHostLoss } from "./failover.js";
 
 /** @import { Group, Member } from "../topology.js" */
 
@@ -166,7 +167,10 @@ function Impact({ groups, group }) {
       <div class="row"><${Badge} health=${health}>${title}<//><span>${content}</span></div>
     </li>`;
   const running = group.members.filter((m) => m.summary.health !== "idle");
-  const streams = running.flatMap((m) => m.streams).filter((s) => s.health !== "idle");
+  const protectedVMs = useHostLoss(group.title).data?.hosts[0]?.protected ?? [];
+  const moving = running.filter((m) => protectedVMs.some(({ name }) => name === m.summary.name));
+  const down = running.filter((m) => !moving.includes(m));
+  const streams = down.flatMap((m) => m.streams).filter((s) => s.health !== "idle");
   return html`
     <${Card}
       title="If ${group.title} goes down"
@@ -174,7 +178,8 @@ function Impact({ groups, group }) {
     >
       <ul class="feed">
         ${running.length === 0 && item("healthy", "No impact", "No VM is running on it.")}
-        ${running.length > 0 && item("failing", `${count(running.length, "VM")} down`, links(running.map((m) => m.summary)))}
+        ${down.length > 0 && item("failing", `${count(down.length, "VM")} down`, links(down.map((m) => m.summary)))}
+        ${moving.length > 0 && item("warning", `${count(moving.length, "VM")} restarted elsewhere`, links(moving.map((m) => m.summary)))}
         ${tenantImpact(groups, group).map((t) => item(t.health, "Tenant", html`<${ObjectLink} to=${t.tenant} /> ${t.text}`))}
         ${streams.length > 0 && item("failing", `${count(streams.length, "stream")} down`, links(streams))}
       </ul>

@@ -11,6 +11,7 @@ import { Card, Code, Facts, link, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { addressActions } from "./addresses.js";
 import { backUp, LastGoodBackup, takeSnapshot, VMBackups, VMSnapshots } from "./backups.js";
+import { failoverFacts, setFailover } from "./failover.js";
 import { Firewall } from "./firewall.js";
 import { VMHardware } from "./hardware.js";
 import { ActiveMigrations } from "./migrations.js";
@@ -76,6 +77,7 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
     "Bridged networks": spec.nics?.map((nic) => nic.network).join(", "),
     "Reported by the guest": status.nics?.flatMap((nic) => nic.addresses ?? []).join(", "),
     "Placement group": spec.placement?.group,
+    ...failoverFacts({ spec, status }),
   };
   return html`
     ${status.restore && html`<${ActiveRestore} name=${status.restore} />`}
@@ -167,6 +169,7 @@ function actions(target, object) {
         "The VM must be stopped and have no snapshots. The disk cannot move back. To cancel the copy, choose the previous pool again.",
       equivalent: (values) => cli("migrate", "vm", vm, { "storage-pool": values.pool }),
     },
+    (status.sharedDisk || spec.failover) && setFailover(target, object),
     takeSnapshot(vm),
     backUp(vm),
     ...addressActions(target, object),

@@ -224,7 +224,7 @@ function volumeActions(target, object) {
       label: "Move",
       title: `Move ${volume} to another storage pool`,
       intro: "No VM can use the volume while its data is copied. To cancel the copy, choose the previous pool again.",
-      equivalent: (values) => cli("migrate", "volume", volume, { pool: values.pool }),
+      equivalent: (values) => cli("migrate", "volume", volume, { "storage-pool": values.pool }),
     },
   ];
 }

@@ -1,0 +1,23 @@
+package atlas
+
+import "time"
+
+// FailoverStatus is the latest failover of a VM.
+type FailoverStatus struct {
+	From      string    `json:"from" doc:"The host that was lost."`
+	At        time.Time `json:"at" doc:"When that host had been fenced, or when another host was last chosen."`
+	Pending   bool      `json:"pending,omitempty" doc:"Set until a host has recovered the VM."`
+	Volumes   []string  `json:"volumes,omitempty" doc:"While it is pending, the volumes that are recovered with the VM."`
+	RefusedBy []string  `json:"refusedBy,omitempty" doc:"While it is pending, the hosts that have refused to recover the VM. The others are tried first."`
+}
+
+// ConditionFailedOver is present, and False, while a VM with spec.failover has to stay on a host that does not respond.
+// Its message says why.
+const ConditionFailedOver = "FailedOver"
+
+// ConditionFenced is present while a host is being cut off from shared storage, and until it has access again. It is
+// True once Ceph has confirmed the fence.
+const ConditionFenced = "Fenced"
+
+// ReasonFailingOver is the reason of the Ready condition from the fencing of a VM's host until another has recovered the VM.
+const ReasonFailingOver = "FailingOver"

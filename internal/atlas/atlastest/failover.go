@@ -1,0 +1,142 @@
+package atlastest
+
+import (
+	"cmp"
+	"net/http"
+	"time"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+)
+
+// Power is the state of a host's machine.
+type Power int
+
+// The states of a machine.
+const (
+	On     Power = iota
+	Off          // its processes are gone, and its guests boot again once it is on
+	Frozen       // its processes continue once it is on
+)
+
+// saveDelay is how long the saved record of a VM lags behind a change.
+const saveDelay = time.Second
+
+// record is what a host saves to the namespace of a VM.
+type record struct {
+	machine
+	// manifests is keyed by the ID of a volume.
+	manifests map[string]string
+}
+
+func (h *Host) halted() bool { return h.power != On }
+
+func (h *Host) unreachable() bool { return h.down || h.halted() }
+
+// SetPower kills, freezes, boots or resumes the host.
+func (h *Host) SetPower(p Power) {
+	defer h.lock()()
+	h.power = p
+	if p != Off {
+		return
+	}
+	h.startedAt = time.Now()
+	clear(h.fences)
+	clear(h.sessions)
+	for _, m := range h.vms {
+		if m.hasGuest() {
+			m.stop(metalv1.StateStopped)
+		}
+	}
+}
+
+// SetCutFromCeph makes Ceph unreachable for the host.
+func (h *Host) SetCutFromCeph(cut bool) {
+	defer h.lock()()
+	h.cutFromCeph = cut
+}
+
+// Rename makes the host known under another name, as if it had joined with that.
+func (h *Host) Rename(name string) {
+	defer h.lock()()
+	delete(h.region.hosts, h.Name)
+	h.Name = name
+	h.region.hosts[name] = h
+}
+
+func (h *Host) recoverVM(req *http.Request, in metalv1.Recovery) (any, *metalv1.Fault) {
+	id, cluster := req.PathValue("id"), &h.region.ceph
+	key := keyID{in.StoragePool, metalv1.VMNamespace(id)}
+	saved := cluster.records[h.pathOf(key)]
+	switch {
+	case !h.canConnect(key):
+		return nil, faultf(metalv1.CodeUnavailable, "this host has no key for the disk, or cannot reach the storage pool")
+	case saved == nil:
+		return nil, faultf(metalv1.CodeConflict, "the storage pool has no record of the virtual machine")
+	case h.vms[id] != nil:
+		return nil, faultf(metalv1.CodeConflict, "virtual machine %s already exists on this host", id)
+	}
+	spec := saved.spec
+	spec.Network = in.Network
+	spec.CDs = nil
+	spec.Volumes = nil
+	if !saved.poweredOff {
+		spec.Power = metalv1.PowerStopped
+	}
+	if in.Image != nil && in.Image.Ref == spec.Image.Ref {
+		spec.Image = *in.Image
+	}
+	for _, v := range in.Volumes {
+		if h.volumes[v.ID] != nil {
+			return nil, faultf(metalv1.CodeConflict, "volume %s already exists on this host", v.ID)
+		}
+		spec.Volumes = append(spec.Volumes, v.VolumeAttachment)
+	}
+	spec = canonical(id, spec)
+	if fault := cmp.Or(h.validate(id, spec), h.fits(&machine{}, int64(spec.MemoryMiB), 0)); fault != nil {
+		return nil, fault
+	}
+	m := h.add(id, spec)
+	m.admitted = true
+	m.generation = saved.generation + 1
+	m.restarts = saved.restarts
+	m.manifest = saved.manifest
+	m.poweredOff = saved.poweredOff
+	m.observed.HasRun = true
+	m.restorePoints = saved.restorePoints
+	m.tpmState = saved.tpmState
+	m.firmwareVars = saved.firmwareVars
+	m.data = cluster.disk(h.pathOf(key)).data
+	for _, v := range in.Volumes {
+		h.volumes[v.ID] = &volume{
+			Volume: metalv1.Volume{
+				ID: v.ID, State: metalv1.VolumeReady, SizeMiB: v.SizeMiB, StoragePool: v.StoragePool, VirtualMachineID: id, Manifest: saved.manifests[v.ID],
+			},
+			data: cluster.disk(h.keys[key].Pool + "/" + metalv1.VolumeNamespace(v.ID)).data,
+		}
+	}
+	return m.view(), nil
+}
+
+func (h *Host) discardVM(req *http.Request, _ none) (any, *metalv1.Fault) {
+	m := h.vms[req.PathValue("id")]
+	switch {
+	case m == nil:
+		return nil, m.checkMutable()
+	case m.spec.StoragePool == "":
+		return nil, faultf(metalv1.CodeConflict, "the boot disk is on this host, so this may be the only copy")
+	case m.lock != nil && m.lock.Role == metalv1.RoleDestination:
+		h.migrations[m.lock.ID].enter(metalv1.MigrationAborted, "")
+	}
+	m.unlock()
+	if !m.deleting {
+		m.deleting = true
+		m.changedAt = time.Now()
+		m.observed.Phase = metalv1.PhaseTeardownRuntime
+	}
+	return m.view(), nil
+}
+
+func (h *Host) routeFailover() {
+	handle(h, "POST /v1/vms/{id}/recover", http.StatusAccepted, h.recoverVM)
+	handle(h, "POST /v1/vms/{id}/discard", http.StatusAccepted, h.discardVM)
+}

@@ -1,0 +1,100 @@
+package failover
+
+import (
+	"context"
+	"fmt"
+	"net/http"
+	"net/netip"
+	"slices"
+	"strings"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/rest"
+	"freehold.dev/freehold/internal/kernel/store"
+)
+
+type (
+	planInput struct {
+		Host string `query:"host" doc:"Consider only the loss of this host."`
+	}
+	planOutput struct{ Body atlasv1.FailoverPlan }
+)
+
+// Register adds the route that predicts the effect of losing a host. serverAddresses returns the addresses of the
+// machine that runs the server, or nothing if a replica could take over.
+func Register(api *rest.API, st store.Store, serverAddresses func() ([]netip.Addr, error)) {
+	rest.Register(api, rest.Operation{
+		Method: http.MethodGet, Path: "/api/v1/failover-plan", ID: "get-failover-plan", Access: rest.View, AnyReplica: true, Tags: []string{"Hosts"},
+		Summary:     "Predict the effect of losing any one host",
+		Description: "Returns, for each host, the VMs that would start on another host and those that would stay down. It reserves nothing.",
+	}, func(ctx context.Context, in *planInput) (*planOutput, error) {
+		server, err := serverAddresses()
+		if err != nil {
+			return nil, err
+		}
+		out := &planOutput{}
+		return out, st.View(ctx, func(r store.Reader) (err error) {
+			out.Body, err = predict(r, in.Host, server)
+			return err
+		})
+	})
+}
+
+// predict plans the loss of each host on its own. If only is set, it omits the other hosts.
+func predict(r store.Reader, only string, server []netip.Addr) (atlasv1.FailoverPlan, error) {
+	plan := atlasv1.FailoverPlan{Hosts: []atlasv1.HostLoss{}}
+	region, err := placement.Load(r)
+	if err != nil {
+		return plan, fmt.Errorf("load the hosts: %w", err)
+	}
+	for _, host := range region.Hosts() {
+		if only != "" && host.Name != only {
+			continue
+		}
+		loss, err := predictLoss(r, region.Trial(), host.Name, server)
+		if err != nil {
+			return plan, err
+		}
+		plan.Protected += len(loss.Protected)
+		plan.AtRisk += len(loss.AtRisk)
+		plan.Hosts = append(plan.Hosts, loss)
+	}
+	if only != "" && len(plan.Hosts) == 0 {
+		return plan, fmt.Errorf("host %q %w", resource.Truncate(only), store.ErrNotFound)
+	}
+	return plan, nil
+}
+
+// predictLoss classifies the VMs that should run on the named host. None fails over if the host has one of the server's
+// addresses.
+func predictLoss(r store.Reader, region *placement.Region, name string, server []netip.Addr) (atlasv1.HostLoss, error) {
+	loss := atlasv1.HostLoss{Name: name}
+	outcomes, err := planIn(r, region, name)
+	if err != nil {
+		return loss, err
+	}
+	host, err := atlas.Hosts.Get(r, name)
+	if err != nil {
+		return loss, fmt.Errorf("get host %s: %w", name, err)
+	}
+	runsServer := slices.Contains(server, host.Status.Registration.Address)
+	slices.SortFunc(outcomes, func(a, b Outcome) int { return strings.Compare(a.VM.Name, b.VM.Name) })
+	for _, o := range outcomes {
+		if runsServer {
+			o = Outcome{VM: o.VM, Obstacle: "the only server runs on the same machine; move the server, or run replicas"}
+		}
+		switch {
+		case !shouldRun(o.VM):
+		case o.Destination != "":
+			loss.Protected = append(loss.Protected, atlasv1.ProtectedVM{Name: o.VM.Name, Destination: o.Destination})
+		case wantsFailover(o.VM):
+			loss.AtRisk = append(loss.AtRisk, atlasv1.VMAtRisk{Name: o.VM.Name, Message: o.Obstacle})
+		default:
+			loss.Unprotected = append(loss.Unprotected, o.VM.Name)
+		}
+	}
+	return loss, nil
+}

@@ -1,0 +1,329 @@
+package atlas_test
+
+import (
+	"context"
+	"errors"
+	"flag"
+	"fmt"
+	"math/rand/v2"
+	"net/http"
+	"net/http/httptest"
+	"net/netip"
+	"slices"
+	"strings"
+	"sync/atomic"
+	"testing"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/client/metal"
+	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/atlas/failover"
+	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/testkit/bubble"
+)
+
+var (
+	failoverSeed  = flag.Uint64("failover.seed", 0, "run TestFailoverModel with only this seed")
+	failoverSeeds = flag.Int("failover.seeds", 30, "the number of seeds of TestFailoverModel without -short")
+)
+
+// TestFailoverModel runs all controllers under random requests, losses and returns of hosts, faults of Ceph and kills of
+// the server. The simulated guests detect any write of a stale copy. A seed fixes the actions, but not the delays or how
+// the controllers interleave.
+func TestFailoverModel(t *testing.T) {
+	seeds := []uint64{1}
+	for !testing.Short() && len(seeds) < *failoverSeeds {
+		seeds = append(seeds, rand.Uint64())
+	}
+	if *failoverSeed != 0 {
+		seeds = []uint64{*failoverSeed}
+	}
+	for _, seed := range seeds {
+		t.Run(fmt.Sprint(seed), func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				m := newModel(t, seed, atlastest.NewRegion(t))
+				for range 40 {
+					m.step()
+				}
+				m.finish()
+			})
+		})
+	}
+}
+
+// staleWrites counts the writes of stale copies instead of failing the test.
+type staleWrites struct {
+	testing.TB
+	count atomic.Int64
+}
+
+func (s *staleWrites) Errorf(format string, args ...any) {
+	if strings.Contains(format, "wrote record") {
+		s.count.Add(1)
+	}
+}
+
+type withoutBlock struct{ failover.Storage }
+
+func (withoutBlock) Block(context.Context, string, netip.Addr) error { return nil }
+
+// withoutStaleVMs is a host that seems to have discarded all its VMs.
+type withoutStaleVMs struct{}
+
+func (withoutStaleVMs) RoundTrip(req *http.Request) (*http.Response, error) {
+	w := httptest.NewRecorder()
+	if req.URL.Path == "/v1/vms" || req.URL.Path == "/v1/volumes" {
+		atlastest.WriteJSON(w, http.StatusOK, struct{}{})
+	} else {
+		atlastest.WriteError(w, metalv1.CodeNotFound, "not found")
+	}
+	return w.Result(), nil
+}
+
+func TestFailoverModelDetectsWeakerFences(t *testing.T) {
+	for name, weaken := range map[string]func(*failover.Config){
+		"no address is blocked": func(cfg *failover.Config) { cfg.Storage = withoutBlock{cfg.Storage} },
+		"lifted before the discard": func(cfg *failover.Config) {
+			cfg.Connect = func(*atlas.Host) *metal.Client {
+				return metal.New("https://host", &http.Client{Transport: withoutStaleVMs{}})
+			}
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			stale := &staleWrites{}
+			for seed := uint64(1); stale.count.Load() == 0; seed++ {
+				if seed > 30 {
+					t.Fatal("no stale copy has written")
+				}
+				bubble.Test(t, func(t *testing.T) {
+					stale.TB = t
+					m := newModel(t, seed, atlastest.NewRegion(stale))
+					m.stop()
+					m.editFailover = weaken
+					m.start()
+					for i := 0; i < 40 && stale.count.Load() == 0; i++ {
+						m.act()
+						m.pause()
+					}
+				})
+			}
+		})
+	}
+}
+
+// model is an outage with random actions. The VMs vm0 to vm2 have spec.failover at first, and vmN may use the volume dataN.
+type model struct {
+	*outage
+	// removed is the host that is not in the database, or "". everRemoved is set once there has been one.
+	removed     string
+	everRemoved bool
+}
+
+const modelVMs = 4
+
+func newModel(t *testing.T, seed uint64, region *atlastest.Region) *model {
+	m := &model{outage: newOutage(&history{chaos: newChaosIn(t, seed, region)})}
+	m.MigrationTime = pick(m.chaos, time.Second, 10*time.Second)
+	for i := range modelVMs {
+		m.addShared(fmt.Sprint("data", i))
+		m.must(m.tryCreateVM(i))
+	}
+	for i := range modelVMs {
+		m.ready(fmt.Sprint("vm", i))
+	}
+	return m
+}
+
+func volumeOf(i int) []atlasv1.VolumeAttachment {
+	return []atlasv1.VolumeAttachment{{Name: fmt.Sprint("data", i)}}
+}
+
+func (m *model) tryCreateVM(i int) error {
+	return m.tryCreate(fmt.Sprint("vm", i), inCeph, func(vm *atlasv1.VirtualMachine) {
+		vm.Spec.Failover = i < modelVMs-1
+		vm.Spec.MemoryMiB = pick[int64](m.chaos, 1024, 2048)
+		vm.Spec.Volumes = volumeOf(i)
+	})
+}
+
+func (m *model) step() {
+	m.act()
+	m.pause()
+	m.checkInvariants()
+}
+
+// pause lets time pass. It often ends in the middle of a failover.
+func (m *model) pause() {
+	delay := time.Duration(pick(m.chaos, 0, 300, 1000, 3000, 10_000, 25_000, 45_000)) * time.Millisecond
+	call := pick(m.chaos, "", "", "", "HasRecord", "Block", "Evict", "Unblock")
+	paused, resume := m.fencing.pause(call)
+	resume()
+	select {
+	case <-paused:
+	case <-time.After(delay):
+	}
+}
+
+func (m *model) act() {
+	switch n := m.rand.IntN(100); {
+	case n < 50:
+		m.disturbHost(m.Host(pick(m.chaos, hostNames...)))
+	case n < 85:
+		m.request(m.rand.IntN(modelVMs))
+	case n < 90:
+		faults := pick(m.chaos, atlastest.CephFaults{}, atlastest.CephFaults{}, atlastest.CephFaults{Down: true}, atlastest.CephFaults{IgnoreBlocks: true})
+		m.SetCephFaults(faults)
+		m.did(nil, "set the faults of Ceph to", faults)
+	default:
+		m.stop()
+		m.SetCephFaults(atlastest.CephFaults{})
+		m.start()
+		m.did(nil, "restart the server")
+	}
+}
+
+func (m *model) disturbHost(host *atlastest.Host) {
+	name := host.Name
+	action := pick(m.chaos, "kill", "freeze", "freeze", "isolate", "cut the server from", "cut Ceph from", "lose responses of", "remove",
+		"repair", "repair", "repair", "repair", "repair all but", "repair all but", "repair all but")
+	switch action {
+	case "kill":
+		m.kill(name)
+	case "freeze":
+		m.freeze(name)
+	case "isolate":
+		m.isolate(name)
+	case "cut the server from":
+		host.Intercept(loseAll)
+	case "cut Ceph from":
+		host.SetCutFromCeph(true)
+	case "lose responses of":
+		host.LoseResponses(3)
+	case "remove":
+		if !m.canRemove(host) {
+			return
+		}
+		m.removeHost(name)
+		m.removed = name
+		m.everRemoved = true
+	case "repair":
+		m.bringBack(name)
+	default:
+		for _, other := range hostNames {
+			if other != name {
+				m.bringBack(other)
+			}
+		}
+	}
+	m.did(nil, action, name)
+}
+
+func (m *model) bringBack(host string) {
+	m.repair(host)
+	if m.removed == host {
+		m.rejoin(host)
+		m.removed = ""
+	}
+}
+
+// A removed host that is not fenced off from a VM keeps whatever it had, and only an operator can resolve that if the VM
+// has changed meanwhile. canRemove and isOnRemovedHost keep the model from causing this.
+func (m *model) canRemove(host *atlastest.Host) bool {
+	for _, vm := range atlastest.List(m.Region, atlas.VMs) {
+		s := &vm.Status
+		_, reserved := atlas.Reserved(vm, host.Name)
+		changing := vm.Deleting() || s.ID == "" || !slices.Equal(s.Volumes, atlas.VolumeNames(&vm.Spec))
+		if reserved && (changing || (s.Migration != "" && !vm.Spec.Failover)) {
+			return false
+		}
+	}
+	moving := func(v *atlas.Volume) bool { return v.Status.Move != nil || v.Status.State == atlasv1.VolumeDetaching }
+	return m.removed == "" && !slices.ContainsFunc(atlastest.List(m.Region, atlas.Volumes), moving)
+}
+
+func (m *model) isOnRemovedHost(vm *atlas.VM) bool {
+	_, reserved := atlas.Reserved(vm, m.removed)
+	return reserved && !atlas.AwaitsRecovery(vm)
+}
+
+func (m *model) request(i int) {
+	name := fmt.Sprint("vm", i)
+	switch action := pick(m.chaos, "migrate", "migrate", "migrate", "power", "volumes", "failover", "delete"); {
+	case m.vm(name) == nil:
+		m.did(m.tryCreateVM(i), "create", name)
+	case m.isOnRemovedHost(m.vm(name)):
+	case action == "migrate":
+		spec := atlasv1.MigrationSpec{VirtualMachine: name, Mode: pick(m.chaos, "", "", "cold")}
+		_, err := migrationKind.Create(m.t.Context(), m.Store, resource.Request{}, &atlasv1.Migration{Spec: spec})
+		m.did(err, "migrate", spec, "from", m.vm(name).Status.Host)
+	case action == "power":
+		power := pick(m.chaos, atlasv1.PowerRunning, atlasv1.PowerStopped)
+		m.update(name, "power", func(s *vmSpec) { s.Power = power })
+	case action == "volumes":
+		volumes := pick(m.chaos, nil, volumeOf(i))
+		m.update(name, fmt.Sprint("volumes ", volumes), func(s *vmSpec) { s.Volumes = volumes })
+	case action == "failover":
+		enabled := pick(m.chaos, false, true, true)
+		m.update(name, fmt.Sprint("failover ", enabled), func(s *vmSpec) { s.Failover = enabled })
+	default:
+		m.delete(name)
+	}
+}
+
+// checkInvariants checks what must hold at every moment.
+func (m *model) checkInvariants() {
+	m.t.Helper()
+	m.View(func(r store.Reader) error {
+		vms, _, vmsErr := atlas.VMs.List(r, store.Query{})
+		volumes, _, volumesErr := atlas.Volumes.List(r, store.Query{})
+		hosts, _, hostsErr := atlas.Hosts.List(r, store.Query{})
+		fences, _, fencesErr := atlas.Fences.List(r, store.Query{})
+		blocked, held := m.Blocked(), map[string]int64{}
+		for _, fence := range fences {
+			for _, a := range fence.Status.Addresses["ceph"] {
+				if len(fence.Status.StaleVMs) > 0 && !slices.Contains(blocked, a) {
+					m.t.Errorf("host %s has stale VMs, but %s is not blocked", fence.Name, a)
+				}
+			}
+		}
+		for _, vm := range vms {
+			for _, reservation := range vm.Status.Reservations {
+				held[reservation.Host] += reservation.MemoryMiB
+			}
+			if vm.Status.State == atlasv1.StateLost && !m.everRemoved {
+				m.t.Errorf("%s is lost: %+v", vm.Name, vm.Status)
+			}
+		}
+		for _, v := range volumes {
+			if v.Status.State == atlasv1.VolumeLost && !m.everRemoved {
+				m.t.Errorf("volume %s is lost: %+v", v.Name, v.Status)
+			}
+		}
+		for _, h := range hosts {
+			s := &h.Status
+			wrong := s.Allocated.MemoryMiB != held[h.Name] || s.Allocated.MemoryMiB > s.Capacity.MemoryMiB || len(s.UnknownVMs) > 0
+			if wrong && !m.everRemoved {
+				m.t.Errorf("%s has allocated %v; its VMs hold %d MiB, and it has the unknown VMs %v", h.Name, s.Allocated, held[h.Name], s.UnknownVMs)
+			}
+		}
+		return errors.Join(vmsErr, volumesErr, hostsErr, fencesErr)
+	})
+	if m.t.Failed() {
+		m.t.FailNow()
+	}
+}
+
+// finish ends all faults, and checks that the region recovers.
+func (m *model) finish() {
+	for _, host := range m.Hosts() {
+		m.bringBack(host.Name)
+		host.LoseResponses(0)
+	}
+	m.did(nil, "end all faults")
+	m.recovers()
+	m.checkInvariants()
+}
