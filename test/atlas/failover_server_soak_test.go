@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
+	"syscall"
 	"testing"
 	"time"
 
@@ -140,15 +141,21 @@ func (s site) killServerWhen(what string, happened func() bool) {
 	s.startServer()
 }
 
-// Commands for a TPM 2.0 that define three bytes of its memory, write "one" to them, and read them.
+// Commands for a TPM 2.0 that define three bytes of its memory, and read them.
 const (
 	tpmOwner, tpmIndex = "40000001", "01500000"
 	tpmNoPassword      = "00000009" + "40000009" + "0000000000"
 
 	tpmDefine = "0000012a" + tpmOwner + tpmNoPassword + "0000" + "000e" + tpmIndex + "000b" + "00020002" + "0000" + "0003"
-	tpmWrite  = "00000137" + tpmOwner + tpmIndex + tpmNoPassword + "0003" + "6f6e65" + "0000"
 	tpmRead   = "0000014e" + tpmOwner + tpmIndex + tpmNoPassword + "0003" + "0000"
 )
+
+// writeTPM stores three bytes in the TPM of the VM a, and returns the response code in hexadecimal.
+func (s site) writeTPM(value string) string {
+	s.Helper()
+	response := s.tpm("a", "00000137"+tpmOwner+tpmIndex+tpmNoPassword+fmt.Sprintf("0003%x0000", value))
+	return hex.EncodeToString([]byte(response[6:10]))
+}
 
 // tpm sends a command to the TPM of a guest, and returns the response.
 func (s site) tpm(vm, command string) string {
@@ -174,15 +181,30 @@ func (s site) vmFile(name, file string) []byte {
 func testFailoverWithoutAnOSD(t *testing.T) {
 	s := startSite(t, 3, small+" --tpm")
 
-	s.run("a host and an OSD die together, and the TPM keeps its state", func(s site) {
+	s.run("the TPM confirms no change that Ceph does not have", func(s site) {
+		s.freehold("migrate vm a --wait")
+		host := s.vm("a").Host
+		s.stopMetald(host)()
 		s.tpm("a", tpmDefine)
-		s.tpm("a", tpmWrite)
+		heal := s.partition(host, s.cephAddress)
+		if code := s.writeTPM("old"); code != "00000923" {
+			s.Errorf("the TPM answers with %s, want TPM_RC_NV_UNAVAILABLE", code)
+		}
+		heal()
+		s.converged("a")
+	})
+
+	s.run("a host and an OSD die together, and the TPM keeps its last change", func(s site) {
 		s.freehold("create vm-snapshot first --vm a --wait")
 		lost := s.loseHost(func(host string) {
+			if code := s.writeTPM("new"); code != "00000000" {
+				s.Errorf("the TPM answers with %s", code)
+			}
+			s.signalHost(host, syscall.SIGSTOP) // at once, so that metald cannot catch up
 			s.powerOff(host)
 			s.cluster.Kill(cluster.OSD(0))
 		})
-		if got := s.tpm("a", tpmRead); !strings.Contains(got, "one") {
+		if got := s.tpm("a", tpmRead); !strings.Contains(got, "new") {
 			s.Errorf("the TPM returns %q", got)
 		}
 		s.must(s.cluster.Restart())

@@ -25,6 +25,8 @@ func (f *fakeRecords) LoadRecord(context.Context, string, string) ([]byte, error
 
 func (*fakeRecords) LiveStateVersion(string) string { return "" }
 
+func (*fakeRecords) RemoveTPMSocket(string) error { return nil }
+
 func (*fakeRecords) ReadAllState(*vm.Record) (storage.AllDeviceState, error) {
 	return storage.AllDeviceState{}, nil
 }

@@ -43,7 +43,9 @@ var noon = time.Date(2026, 5, 1, 12, 0, 0, 0, time.UTC)
 
 // fixture serves both APIs over mutual TLS, with a real store, VM manager and token store.
 type fixture struct {
-	failover      *failover.Manager
+	failover *failover.Manager
+	// saveFault is the result of saving a record for a failover.
+	saveFault     error
 	t             *testing.T
 	pki           string
 	atlas, coord  string // base URLs

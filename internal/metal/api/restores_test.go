@@ -26,7 +26,8 @@ func (r *fixture) newRestores(volumes storage.Volumes) *restore.Manager {
 	}
 	return &restore.Manager{
 		Store: r.store, Disks: disks, Exporting: func(string) bool { return false },
-		WhileFrozen: func(_ context.Context, _ string, f func() error) (bool, error) { return true, f() },
+		SaveForFailover: func(context.Context, string) error { return r.saveFault },
+		WhileFrozen:     func(_ context.Context, _ string, f func() error) (bool, error) { return true, f() },
 		Exclusive: func(ctx context.Context, id string, f func(context.Context) error) error {
 			base := image.Files{RootFS: filepath.Join(volumes.BaseDir, "rootfs"), Format: image.Raw}
 			if _, err := disks.Ensure(ctx, id, 0, base, 1<<20); err != nil {
@@ -77,5 +78,16 @@ func TestRestoreRules(t *testing.T) {
 		if got := r.as("atlas", r.atlas).Do(step.method, "/v1/"+step.path, step.body); got.Status != step.status {
 			t.Fatalf("%s: status %d, want %d: %s", step.why, got.Status, step.status, got.Body)
 		}
+	}
+}
+
+func TestRestorePointThatAFailoverWouldLoseIsNotKept(t *testing.T) {
+	r := newFixture(t)
+	r.createWithDisk("a")
+	r.saveFault = vm.ErrStorageUnavailable
+	got := r.as("atlas", r.atlas).Do("PUT", "/v1/vms/a/restore-points/p", nil)
+	record, err := r.vms.Get(t.Context(), "a")
+	if err != nil || got.Status != http.StatusServiceUnavailable || len(record.Spec.RestorePoints) > 0 {
+		t.Errorf("status %d, record %+v, error %v", got.Status, record, err)
 	}
 }

@@ -401,6 +401,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
 		Restores: &restore.Manager{
 			Store: d.store, Disks: d.disks, Exclusive: d.exports.Exclusive, WhileFrozen: d.controller.WhileFrozen, Exporting: d.exports.ActivePresent,
+			SaveForFailover: d.failover.Save,
 		},
 	})
 	d.coordination = api.NewCoordination(config, api.Dependencies{Source: source, Volumes: d.volumes})

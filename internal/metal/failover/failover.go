@@ -14,6 +14,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"net"
 	"sync"
 	"time"
 
@@ -50,6 +51,9 @@ type Files interface {
 	LiveStateVersion(id string) string
 	ReadAllState(r *vm.Record) (storage.AllDeviceState, error)
 	InstallAllState(r *vm.Record, all storage.AllDeviceState) error
+	ListenTPM(ctx context.Context, r *vm.Record) (net.Listener, error)
+	HasTPMSocket(id string) bool
+	RemoveTPMSocket(id string) error
 }
 
 // Network disconnects guests. See linux.Network for the contract.
@@ -85,6 +89,7 @@ type Manager struct {
 	saved sync.Map
 	// failingSince maps the ID of a VM to the time since which it could not be saved.
 	failingSince sync.Map
+	tpm          tpmServers
 }
 
 // lastSave is what the pool has of a VM.
@@ -150,37 +155,53 @@ func (m *Manager) Save(ctx context.Context, id string) error {
 	return err
 }
 
-func (m *Manager) save(ctx context.Context, id string) (*vm.Record, error) {
+func (m *Manager) lock(id string) (unlock func()) {
 	m.saving.Lock(id)
-	defer func() { _ = m.saving.Unlock(id) }() // it fails only if id is not locked
+	return func() { _ = m.saving.Unlock(id) } // it fails only if id is not locked
+}
+
+func (m *Manager) save(ctx context.Context, id string) (*vm.Record, error) {
+	defer m.lock(id)()
 	r, saved, err := m.describe(ctx, id)
-	if err != nil || saved == nil {
+	if err == nil || errors.Is(err, vm.ErrNotFound) {
+		err = errors.Join(err, m.ensureTPMServer(ctx, id, r))
+	}
+	if saved == nil {
 		m.saved.Delete(id)
 		return r, err
 	}
-	digest := sha256.Sum256(fmt.Appendf(nil, "%s %t %s", saved.VM, saved.PoweredOff, m.Files.LiveStateVersion(id)))
-	entry, _ := m.saved.Load(id)
+	return r, errors.Join(err, m.write(ctx, r, saved, false))
+}
+
+// write adds the state of r to its record, and saves that if it has changed or force is set. The caller holds m.saving.
+func (m *Manager) write(ctx context.Context, r *vm.Record, saved *record, force bool) (err error) {
+	digest := sha256.Sum256(fmt.Appendf(nil, "%s %t %s", saved.VM, saved.PoweredOff, m.Files.LiveStateVersion(r.Name)))
+	entry, _ := m.saved.Load(r.Name)
 	last, _ := entry.(lastSave)
 	if !last.repeatAt.IsZero() && !time.Now().Before(last.repeatAt) {
 		last = lastSave{}
 	}
-	if last.digest == digest {
-		return r, nil
+	if last.digest == digest && !force {
+		return nil
 	}
 	if saved.State, err = m.Files.ReadAllState(r); err != nil {
-		return nil, err
+		return err
 	}
+	if err := m.put(ctx, r, saved); err != nil {
+		m.saved.Store(r.Name, lastSave{repeatAt: time.Now().Add(lateWriteWindow)})
+		return err
+	}
+	m.saved.Store(r.Name, lastSave{digest: digest, repeatAt: last.repeatAt})
+	return nil
+}
+
+func (m *Manager) put(ctx context.Context, r *vm.Record, saved *record) error {
 	var compressed bytes.Buffer
 	w := gzip.NewWriter(&compressed)
 	if err := errors.Join(json.NewEncoder(w).Encode(saved), w.Close()); err != nil {
-		return nil, fmt.Errorf("encode the record: %w", err)
+		return fmt.Errorf("encode the record: %w", err)
 	}
-	if err := m.Pool.SaveRecord(ctx, r.Spec.StoragePool, id, compressed.Bytes()); err != nil {
-		m.saved.Store(id, lastSave{repeatAt: time.Now().Add(lateWriteWindow)})
-		return nil, err
-	}
-	m.saved.Store(id, lastSave{digest: digest, repeatAt: last.repeatAt})
-	return r, nil
+	return m.Pool.SaveRecord(ctx, r.Spec.StoragePool, r.Name, compressed.Bytes())
 }
 
 // describe returns a VM and, if this host is to save it, its record without the state.
@@ -194,9 +215,12 @@ func (m *Manager) describe(ctx context.Context, id string) (r *vm.Record, saved 
 		if err := export.AddVolumeManifests(v); err != nil {
 			return err
 		}
-		saved = &record{PoweredOff: vm.PowerState(r) != metalv1.State(r.Spec.Power)}
-		saved.VM, err = json.Marshal(export)
-		return err
+		encoded, err := json.Marshal(export)
+		if err != nil {
+			return fmt.Errorf("encode the virtual machine: %w", err)
+		}
+		saved = &record{VM: encoded, PoweredOff: vm.PowerState(r) != metalv1.State(r.Spec.Power)}
+		return nil
 	})
 	return r, saved, err
 }

@@ -46,6 +46,8 @@ type host struct {
 	state         storage.AllDeviceState
 	isolated      map[int]bool
 	attendedAt    time.Time
+	// socket is the TPM socket of the only VM, or nil.
+	socket *socket
 }
 
 func newHost(t *testing.T, p *pool) *host {

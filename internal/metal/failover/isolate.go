@@ -31,8 +31,10 @@ type poolChecks struct {
 }
 
 // Run disconnects the guests that may have been taken over, until ctx is done. They stay disconnected until Ceph
-// confirms that the host is not fenced, because the server also contacts a host that is.
+// confirms that the host is not fenced, because the server also contacts a host that is. When Run returns, the host
+// stops saving changes to TPMs.
 func (m *Manager) Run(ctx context.Context) error {
+	defer m.tpm.close()
 	checks := poolChecks{silences: map[string]int{}, failures: map[string]int{}}
 	for ctx.Err() == nil {
 		if len(m.Network.IsolatedSlots()) > 0 || m.Unattended() >= maxUnattended {

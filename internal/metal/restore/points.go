@@ -2,6 +2,7 @@ package restore
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"slices"
 	"time"
@@ -13,7 +14,8 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// CreatePoint captures a VM's disks, or returns the restore point that has the ID already.
+// CreatePoint captures a VM's disks, or returns the restore point that has the ID already. A VM with
+// a shared boot disk gets a restore point only if that would survive a failover.
 func (m *Manager) CreatePoint(ctx context.Context, vmID, id string) (*metalv1.RestorePoint, error) {
 	if errs := vm.ValidateID(id, field.NewPath("restore_point")); len(errs) > 0 {
 		return nil, &vm.InvalidError{Errors: errs}
@@ -28,7 +30,14 @@ func (m *Manager) CreatePoint(ctx context.Context, vmID, id string) (*metalv1.Re
 			return err
 		}
 		point.ID = id
-		return m.update(ctx, vmID, func(d *vm.Desired) { d.RestorePoints = append(d.RestorePoints, point) })
+		if err := m.update(ctx, vmID, func(d *vm.Desired) { d.RestorePoints = append(d.RestorePoints, point) }); err != nil {
+			return err
+		}
+		if err := m.SaveForFailover(ctx, vmID); err != nil {
+			// A client that found the restore point later would rely on it.
+			return errors.Join(err, m.forget(context.WithoutCancel(ctx), vmID, point))
+		}
+		return nil
 	})
 	return &point.RestorePoint, err
 }
@@ -61,7 +70,6 @@ func (m *Manager) capture(ctx context.Context, r *vm.Record) (point vm.RestorePo
 
 // DeletePoint deletes a restore point, if it exists. Its layers are merged in the background.
 func (m *Manager) DeletePoint(ctx context.Context, vmID, id string) error {
-	defer m.Disks.Wake()
 	return m.locked(ctx, vmID, func(ctx context.Context, r *vm.Record) error {
 		point, ok := r.Spec.RestorePoint(id)
 		if !ok {
@@ -70,9 +78,15 @@ func (m *Manager) DeletePoint(ctx context.Context, vmID, id string) error {
 		if err := r.Spec.CheckNoRestore(); err != nil && r.Spec.Restore.RestorePoint == id {
 			return err
 		}
-		return m.update(headroom.Allow(ctx), vmID, func(d *vm.Desired) {
-			d.RestorePoints = slices.DeleteFunc(d.RestorePoints, func(p vm.RestorePoint) bool { return p.ID == id })
-			d.ReleasedLayers = max(d.ReleasedLayers, point.Layers[metalv1.BootDiskName]+1)
-		})
+		return m.forget(ctx, vmID, point)
+	})
+}
+
+// forget removes a restore point from the VM's record. The caller holds the VM's lock.
+func (m *Manager) forget(ctx context.Context, vmID string, point vm.RestorePoint) error {
+	defer m.Disks.Wake()
+	return m.update(headroom.Allow(ctx), vmID, func(d *vm.Desired) {
+		d.RestorePoints = slices.DeleteFunc(d.RestorePoints, func(p vm.RestorePoint) bool { return p.ID == point.ID })
+		d.ReleasedLayers = max(d.ReleasedLayers, point.Layers[metalv1.BootDiskName]+1)
 	})
 }

@@ -35,6 +35,8 @@ type Manager struct {
 	WhileFrozen func(ctx context.Context, id string, f func() error) (frozen bool, err error)
 	// Exporting reports whether an export depends on the VM's top layers.
 	Exporting func(id string) bool
+	// SaveForFailover saves the record of a VM with a shared boot disk to its storage pool.
+	SaveForFailover func(ctx context.Context, id string) error
 }
 
 // locked calls f with the VM's record while holding its lock.

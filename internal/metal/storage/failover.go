@@ -1,12 +1,15 @@
 package storage
 
 import (
+	"context"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"path/filepath"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/fsutil"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -71,3 +74,34 @@ func (d *Disks) InstallAllState(r *vm.Record, all AllDeviceState) error {
 	}
 	return d.installState(r, dir)
 }
+
+func (d *Disks) tpmSocket(id string) string { return filepath.Join(d.dir(id), vm.TPMSocket) }
+
+// ListenTPM creates the [vm.TPMSocket] of r, to which only its user can connect. It replaces an earlier one atomically,
+// because the proxy does not wait for a save while there is none. The socket remains when the listener is closed.
+func (d *Disks) ListenTPM(ctx context.Context, r *vm.Record) (net.Listener, error) {
+	path := d.tpmSocket(r.Name)
+	next := path + ".new"
+	if err := errors.Join(fsutil.EnsureDir(d.dir(r.Name), 0o710, d.GID), fsutil.Remove(next)); err != nil {
+		return nil, fmt.Errorf("prepare the VM directory: %w", err)
+	}
+	listener, err := fspath.Listen(ctx, next)
+	if err != nil {
+		return nil, fmt.Errorf("create the socket: %w", err)
+	}
+	owner := d.ownerOf(r)
+	err = errors.Join(os.Chmod(next, 0o600), os.Chown(next, owner.UID, owner.GID))
+	if err == nil {
+		err = os.Rename(next, path)
+	}
+	if err != nil {
+		return nil, errors.Join(fmt.Errorf("install the socket: %w", err), listener.Close())
+	}
+	return listener, nil
+}
+
+// HasTPMSocket reports whether a VM has a [vm.TPMSocket].
+func (d *Disks) HasTPMSocket(id string) bool { return exists(d.tpmSocket(id)) }
+
+// RemoveTPMSocket deletes the [vm.TPMSocket] of a VM, if it has one.
+func (d *Disks) RemoveTPMSocket(id string) error { return fsutil.Remove(d.tpmSocket(id)) }

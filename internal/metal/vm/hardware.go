@@ -54,6 +54,8 @@ const (
 	// TPMDir belongs to the VM's user, because swtpm replaces its state by renaming a file.
 	TPMDir       = "tpm"
 	TPMStateFile = TPMDir + "/tpm2-00.permall"
+	// TPMSocket is where the TPM's proxy asks the daemon to save the state for a failover.
+	TPMSocket = "tpm.sock"
 )
 
 // Limits on the size of that state, well above what OVMF and swtpm write.

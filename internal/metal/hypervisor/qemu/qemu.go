@@ -516,6 +516,9 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 	if m.Hardware.Devices.TPM {
 		h.reserveLog(m.ID)
 		p.TPM = new(h.tpmOf(host, m.ID))
+		if m.Disk.Shared { // failover can be turned on while the guest runs
+			p.TPM.SaveSocket = filepath.Join(dir, vm.TPMSocket)
+		}
 		if err := h.ensureTPMDir(p.TPM.Dir, uid); err != nil {
 			return fmt.Errorf("create the TPM's directory: %w", err)
 		}

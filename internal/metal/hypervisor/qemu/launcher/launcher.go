@@ -147,6 +147,13 @@ func Main(arguments []string, stderr io.Writer) int {
 		await(arguments[1])
 		return 0
 	}
+	if len(arguments) == 2 && arguments[0] == proxyFlag {
+		if err := runProxy(arguments[1]); err != nil {
+			fmt.Fprintln(stderr, "TPM proxy:", err)
+			return 1
+		}
+		return 0
+	}
 	if len(arguments) != 1 {
 		fmt.Fprintln(stderr, "usage: metald-launch DIRECTORY (internal command run by metald)")
 		return 2
