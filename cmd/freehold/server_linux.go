@@ -2,7 +2,9 @@ package main
 
 import (
 	"context"
+	"fmt"
 	"os"
+	"strings"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -162,7 +164,11 @@ it then joins again.`,
 			if err := settings.Load(cmd, envPrefix, &config); err != nil {
 				return err
 			}
-			return switchPower(cmd.Context(), config.Data, args[0])
+			if err := switchPower(cmd.Context(), config.Data, args[0]); err != nil {
+				return err
+			}
+			_, err := fmt.Fprintf(cmd.OutOrStdout(), "host/%s is powered %s\n", args[0], strings.TrimPrefix(name, "power-"))
+			return err
 		},
 	}
 	settings.DataDirFlag(cmd.Flags(), "data", sandbox.DefaultDataDir(), "data directory of the sandbox")

@@ -31,20 +31,23 @@ func PowerOff(ctx context.Context, data server.DataDir, name string) error {
 	}
 	if _, err := net.InterfaceByName(l.port(host)); err == nil {
 		if _, err := ip(ctx, "link delete "+l.port(host)); err != nil {
-			return err
+			return fmt.Errorf("disconnect host %s: %w", name, err)
 		}
 	}
 	// The host's own namespace is first, so that metald cannot start a guest again.
 	if _, err := os.Stat(filepath.Join(netnsDir, l.namespace(host))); err == nil {
 		if err := deleteNamespace(ctx, l.namespace(host), syscall.SIGKILL); err != nil {
-			return err
+			return fmt.Errorf("kill the processes of host %s: %w", name, err)
 		}
 	}
 	guests, err := fspath.Glob(netnsDir, "fh-"+l.prefix(host)+"*")
 	for _, path := range guests {
 		err = errors.Join(err, deleteNamespace(ctx, filepath.Base(path), syscall.SIGKILL))
 	}
-	return err
+	if err != nil {
+		return fmt.Errorf("kill the guests of host %s: %w", name, err)
+	}
+	return nil
 }
 
 // PowerOn undoes [PowerOff]. The sandbox then starts the host's metald, and joins the host again if it was removed.
@@ -54,7 +57,7 @@ func PowerOn(ctx context.Context, data server.DataDir, name string) error {
 		return err
 	}
 	if err := l.connect(ctx, host); err != nil {
-		return err
+		return fmt.Errorf("connect host %s: %w", name, err)
 	}
 	if err := os.Remove(l.offFile(host)); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("mark host %s as powered on: %w", name, err)
@@ -97,7 +100,10 @@ func (l *lan) isOff(host int) bool {
 // awaitPower waits until a host is powered on. It returns false if ctx is canceled.
 func (l *lan) awaitPower(ctx context.Context, host int) bool {
 	for l.isOff(host) && ctx.Err() == nil {
-		<-time.After(100 * time.Millisecond)
+		select {
+		case <-ctx.Done():
+		case <-time.After(100 * time.Millisecond):
+		}
 	}
 	return ctx.Err() == nil
 }
