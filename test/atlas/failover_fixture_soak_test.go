@@ -289,6 +289,6 @@ func (s site) diskDigest() string {
 			add("rbd", "export-diff --no-progress %s/%s/%s -", cluster.Pool, namespace, image)
 		}
 	}
-	add("rados", "--pool %s --namespace %s get %s -", cluster.Pool, boot, metalv1.RecordObject)
+	add("rados", "--pool %s --namespace %s listomapvals %s", cluster.Pool, boot, metalv1.RecordObject)
 	return fmt.Sprintf("%x", digest.Sum(nil))
 }

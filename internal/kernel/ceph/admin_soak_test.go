@@ -102,6 +102,12 @@ func (m *managed) checkObjects(host ceph.Client) {
 			m.t.Errorf("got %d bytes and the error %v, want %d bytes", len(got), err, len(data))
 		}
 	}
+	// The first write of an earlier client arrives late.
+	version := fmt.Sprintf("%020d.%020d", 1, time.Now().UnixNano())
+	m.must(m.command(host, "rados", "--pool", host.Pool, "--namespace", namespace, "setomapval", "object", version, "late").Run())
+	if got, err := host.GetObject(ctx, namespace, "object"); string(got) != "small" {
+		m.t.Errorf("after a late write, got %q and the error %v", got, err)
+	}
 	m.must(m.admin.Block(ctx, host.LocalAddress()))
 	if err := host.StatObject(ctx, namespace, "object"); !errors.Is(err, ceph.ErrBlocked) {
 		m.t.Errorf("a blocked host gets %v from rados", err)

@@ -3,9 +3,12 @@ package ceph
 import (
 	"bytes"
 	"context"
+	"errors"
 	"fmt"
 	"io"
 	"strconv"
+	"strings"
+	"time"
 )
 
 // MaxObjectBytes limits the objects of [Client.PutObject]. It is well below what an OSD accepts in one write.
@@ -18,19 +21,56 @@ func (c Client) rados(ctx context.Context, namespace string, stdin io.Reader, ar
 	return c.output(ctx, "rados", stdin, append(args, "--pool="+c.Pool, "--namespace="+namespace)...)
 }
 
-// PutObject atomically creates or replaces a RADOS object.
+// An object keeps its content in its omap, under a key for each version, and the highest key is the current one. The
+// write of a command that has timed out can still arrive after a later one. It then adds a lower key, and does no harm.
+
+// versions returns the keys of an object in ascending order.
+func (c Client) versions(ctx context.Context, namespace, name string) ([]string, error) {
+	out, err := c.rados(ctx, namespace, nil, "listomapkeys", name)
+	return strings.Fields(string(out)), err
+}
+
+// nextVersion returns a key that sorts after versions. Of two writers that have seen the same versions, the later one wins.
+func nextVersion(versions []string, now time.Time) string {
+	var sequence uint64
+	if len(versions) > 0 {
+		digits, _, _ := strings.Cut(versions[len(versions)-1], ".")
+		sequence, _ = strconv.ParseUint(digits, 10, 64) // only PutObject creates keys
+	}
+	return fmt.Sprintf("%020d.%020d", sequence+1, now.UnixNano())
+}
+
+// PutObject atomically creates or replaces a RADOS object. A call that has failed cannot undo a later one.
 func (c Client) PutObject(ctx context.Context, namespace, name string, data []byte) error {
 	if len(data) > MaxObjectBytes {
 		return fmt.Errorf("object %s has %d bytes, but the limit is %d", name, len(data), MaxObjectBytes)
 	}
-	// The command writes each block separately, so the write is atomic only if one block holds all the data.
-	_, err := c.rados(ctx, namespace, bytes.NewReader(data), "put", name, "-", "-b", strconv.Itoa(len(data)+1))
-	return err
+	older, err := c.versions(ctx, namespace, name)
+	if err != nil && !errors.Is(err, ErrNotFound) {
+		return err
+	}
+	if _, err := c.rados(ctx, namespace, bytes.NewReader(data), "setomapval", name, nextVersion(older, time.Now())); err != nil {
+		return err
+	}
+	for _, version := range older {
+		if _, err := c.rados(ctx, namespace, nil, "rmomapkey", name, version); err != nil {
+			break // the next call removes the rest
+		}
+	}
+	return nil
 }
 
-// GetObject returns the content of an object that [Client.PutObject] has written.
+// GetObject returns the content of an object that [Client.PutObject] has written. It can fail during a call to PutObject.
 func (c Client) GetObject(ctx context.Context, namespace, name string) ([]byte, error) {
-	return c.rados(ctx, namespace, nil, "get", name, "-", "-b", strconv.Itoa(MaxObjectBytes+1))
+	versions, err := c.versions(ctx, namespace, name)
+	if err != nil {
+		return nil, err
+	}
+	if len(versions) == 0 {
+		return nil, fmt.Errorf("object %s has no content: %w", name, ErrNotFound)
+	}
+	out, err := c.rados(ctx, namespace, nil, "getomapval", name, versions[len(versions)-1], "-")
+	return bytes.TrimPrefix(out, []byte("Writing to -\n")), err
 }
 
 // StatObject returns ErrNotFound if an object does not exist, and nil if it does.
