@@ -45,8 +45,10 @@ type tpmRig struct {
 	key  loginKey
 }
 
-func newTPMRig(t *testing.T) *tpmRig {
-	r := &tpmRig{pair: newPair(t), key: newLoginKey(t)}
+func newTPMRig(t *testing.T) *tpmRig { return tpmRigOn(t, newPair(t)) }
+
+func tpmRigOn(t *testing.T, p *pair) *tpmRig {
+	r := &tpmRig{pair: p, key: newLoginKey(t)}
 	r.spec = r.a.spec(r.address)
 	r.spec.SSHKeys = []string{r.key.line}
 	r.spec.Devices.TPM = true

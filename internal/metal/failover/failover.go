@@ -33,8 +33,6 @@ const (
 	statePoll = 2 * time.Second
 	// savePatience is how long saves may fail before that is a fault of the VM.
 	savePatience = 30 * time.Second
-	// lateWriteWindow is how long a write that has timed out is assumed to be able to overwrite a later one.
-	lateWriteWindow = 5 * time.Minute
 	// maxRecordBytes has room for the largest state of each restore point.
 	maxRecordBytes = 256 << 20
 )
@@ -85,18 +83,11 @@ type Manager struct {
 	Config
 	// saving serializes the saves of each VM.
 	saving locker.Locker
-	// saved maps the ID of a VM to its lastSave.
+	// saved maps the ID of a VM to the digest of what the pool has.
 	saved sync.Map
 	// failingSince maps the ID of a VM to the time since which it could not be saved.
 	failingSince sync.Map
 	tpm          tpmServers
-}
-
-// lastSave is what the pool has of a VM.
-type lastSave struct {
-	digest [sha256.Size]byte
-	// repeatAt is set after a failure, to the time at which the record must be saved once more.
-	repeatAt time.Time
 }
 
 // record is what another host needs to recover a VM. It is saved as compressed JSON. The host that reads it does not trust it.
@@ -105,13 +96,15 @@ type record struct {
 	VM         json.RawMessage        `json:"vm"`
 	PoweredOff bool                   `json:"powered_off,omitempty"`
 	State      storage.AllDeviceState `json:"state,omitzero"`
+	// Migration is set if the destination of that migration has saved the live state.
+	Migration string `json:"migration,omitempty"`
 }
 
 // Saver returns the controller that keeps the saved records current. Its keys are VM IDs.
 func (m *Manager) Saver() reconcile.Controller {
 	return reconcile.Controller{
 		Name: "failover-record", Sources: []reconcile.Source{{Query: store.Query{Kind: vm.Records.Kind.Name}}},
-		Reconciler: reconcile.Func(m.keepSaved), Workers: 4, Resync: lateWriteWindow, BackoffMax: 10 * time.Second,
+		Reconciler: reconcile.Func(m.keepSaved), Workers: 4, BackoffMax: 10 * time.Second,
 	}
 }
 
@@ -170,28 +163,23 @@ func (m *Manager) save(ctx context.Context, id string) (*vm.Record, error) {
 		m.saved.Delete(id)
 		return r, err
 	}
-	return r, errors.Join(err, m.write(ctx, r, saved, false))
+	return r, errors.Join(err, m.write(ctx, r, saved))
 }
 
-// write adds the state of r to its record, and saves that if it has changed or force is set. The caller holds m.saving.
-func (m *Manager) write(ctx context.Context, r *vm.Record, saved *record, force bool) (err error) {
+// write adds the state of r to its record, and saves that if it has changed. The caller holds m.saving.
+func (m *Manager) write(ctx context.Context, r *vm.Record, saved *record) (err error) {
 	digest := sha256.Sum256(fmt.Appendf(nil, "%s %t %s", saved.VM, saved.PoweredOff, m.Files.LiveStateVersion(r.Name)))
-	entry, _ := m.saved.Load(r.Name)
-	last, _ := entry.(lastSave)
-	if !last.repeatAt.IsZero() && !time.Now().Before(last.repeatAt) {
-		last = lastSave{}
-	}
-	if last.digest == digest && !force {
+	if last, _ := m.saved.Load(r.Name); last == digest {
 		return nil
 	}
+	m.saved.Delete(r.Name) // a write that fails may still take effect
 	if saved.State, err = m.Files.ReadAllState(r); err != nil {
 		return err
 	}
 	if err := m.put(ctx, r, saved); err != nil {
-		m.saved.Store(r.Name, lastSave{repeatAt: time.Now().Add(lateWriteWindow)})
 		return err
 	}
-	m.saved.Store(r.Name, lastSave{digest: digest, repeatAt: last.repeatAt})
+	m.saved.Store(r.Name, digest)
 	return nil
 }
 

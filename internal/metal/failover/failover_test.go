@@ -327,14 +327,12 @@ func TestRecordIsSavedOnlyWhenNecessary(t *testing.T) {
 			t.Errorf("the fault is %v during the outage, and %v after it", during, after)
 		}
 		wantSaves(2, "after an outage")
-		h.after(func() {}, time.Hour)
-		wantSaves(3, "once a write that timed out can no longer land")
 
 		h.edit(func(r *vm.Record) {
 			r.Spec.Lock = &vm.Lock{}
 			r.Spec.Hostname = "migrating"
 		})
-		wantSaves(3, "during a migration")
+		wantSaves(2, "during a migration")
 	})
 }
 

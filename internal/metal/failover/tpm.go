@@ -6,13 +6,16 @@ import (
 	"fmt"
 	"net"
 	"sync"
-	"time"
 
+	"golang.org/x/time/rate"
+
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/tpmproxy"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// acceptRetry is the pause after a failure to accept a connection, such as for lack of descriptors.
-const acceptRetry = time.Second
+// These limit the work that one guest can cause. Each change to its TPM takes two requests.
+const requestsPerSecond, requestBurst = 1, 100
 
 // tpmServers answer the proxies of TPMs, which ask for a save before they confirm a change to the guest. See package
 // tpmproxy for the protocol.
@@ -35,13 +38,26 @@ func (s *tpmServers) close() {
 	s.running.Wait()
 }
 
+// hasSharedTPM reports whether r has a TPM and a shared boot disk.
+func hasSharedTPM(r *vm.Record) bool {
+	hardware := r.Status.Checkpoint.Hardware
+	return r.Spec.StoragePool != "" && hardware != nil && hardware.Devices.TPM
+}
+
+// arrivalOf returns the ID of the migration that is bringing r to this host, or "".
+func arrivalOf(r *vm.Record) string {
+	if lock := r.Spec.Lock; lock != nil && lock.Role == metalv1.RoleDestination {
+		return lock.ID
+	}
+	return ""
+}
+
+// needsTPMServer reports whether another host may boot r without getting its TPM from this one.
 func needsTPMServer(r *vm.Record) bool {
-	if r == nil || r.Deleting() {
+	if r == nil || r.Deleting() || !hasSharedTPM(r) {
 		return false
 	}
-	hardware := r.Status.Checkpoint.Hardware
-	canFailOver := r.Spec.StoragePool != "" && r.Spec.Network.Failover
-	return canFailOver && hardware != nil && hardware.Devices.TPM
+	return r.Spec.Network.Failover || arrivalOf(r) != ""
 }
 
 // ensureTPMServer starts or stops the server of a VM. r is nil if the VM is gone. The caller holds m.saving.
@@ -79,44 +95,108 @@ func (m *Manager) ensureTPMServer(ctx context.Context, id string, r *vm.Record) 
 }
 
 func (m *Manager) serveTPM(ctx context.Context, id string, listener net.Listener) {
-	for ctx.Err() == nil {
+	limiter := rate.NewLimiter(requestsPerSecond, requestBurst)
+	for limiter.Wait(ctx) == nil {
 		conn, err := listener.Accept()
-		if err != nil {
-			select {
-			case <-ctx.Done():
-			case <-time.After(acceptRetry):
-			}
-			continue
+		if err == nil {
+			err = m.answerTPM(ctx, id, conn)
 		}
-		// keepSaved reports a lasting failure, and the proxy tries again.
-		if err := m.saveTPM(ctx, id); err == nil {
-			_, _ = conn.Write([]byte{0})
+		if err != nil && ctx.Err() == nil {
+			m.Logger.WarnContext(ctx, "failed to protect a change to a TPM; the guest waits", "vm", id, "error", err)
 		}
-		_ = conn.Close()
 	}
+}
+
+// answerTPM serves one request, and closes conn.
+func (m *Manager) answerTPM(ctx context.Context, id string, conn net.Conn) error {
+	defer conn.Close()
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	request := make([]byte, 1)
+	if _, err := conn.Read(request); err != nil {
+		return fmt.Errorf("read the request: %w", err)
+	}
+	serve := m.checkPool
+	if request[0] == tpmproxy.Save {
+		serve = m.saveTPM
+	}
+	if err := serve(ctx, id); err != nil {
+		return err
+	}
+	if _, err := conn.Write(request); err != nil {
+		return fmt.Errorf("send the response: %w", err)
+	}
+	return nil
+}
+
+// checkPool returns an error if the record of a VM cannot be reached now.
+func (m *Manager) checkPool(ctx context.Context, id string) error {
+	defer m.lock(id)()
+	r, err := vm.Load(ctx, m.Store, id)
+	if err != nil {
+		return fmt.Errorf("load the VM: %w", err)
+	}
+	_, err = m.Pool.LoadRecord(ctx, r.Spec.StoragePool, id)
+	if err != nil && !errors.Is(err, vm.ErrConflict) { // a save replaces a missing record
+		return fmt.Errorf("read the record: %w", err)
+	}
+	return nil
 }
 
 // saveTPM saves the present state of a VM whose guest is waiting for that.
 func (m *Manager) saveTPM(ctx context.Context, id string) error {
 	defer m.lock(id)()
+	m.saved.Delete(id) // the timestamps of the files may be too coarse to show the change
 	r, saved, err := m.describe(ctx, id)
 	switch {
 	case err != nil:
-		return err
+		return fmt.Errorf("describe the VM: %w", err)
 	case saved != nil:
-		return m.write(ctx, r, saved, true)
+		return m.write(ctx, r, saved)
 	case r.Spec.Discarded:
-		return errors.New("another host has taken the virtual machine over")
+		return errors.New("another host has taken the VM over")
 	}
 	// During a migration, neither host owns the record. Only the one that runs the guest gets here, and QEMU does not hand
-	// the guest over while the TPM is busy, so the two cannot overwrite each other's state.
+	// the guest over while its TPM is busy.
 	if saved, err = m.load(ctx, r.Spec.StoragePool, id); err != nil {
-		return err
+		return fmt.Errorf("read the record: %w", err)
 	}
 	state, err := m.Files.ReadAllState(r)
 	if err != nil {
 		return err
 	}
 	saved.State.Live = state.Live
+	saved.Migration = arrivalOf(r)
 	return m.put(ctx, r, saved)
+}
+
+// ReclaimTPM gives the source of a migration the changes that the guest has made to its TPM on the destination. Call it
+// before the source boots the guest again, because its shared disks keep what it wrote there. It returns
+// vm.ErrStorageUnavailable if it cannot tell whether there are any.
+func (m *Manager) ReclaimTPM(ctx context.Context, id string) error {
+	defer m.lock(id)() // this also delays a launch, which saves the record first
+	r, err := vm.Load(ctx, m.Store, id)
+	if err != nil {
+		return fmt.Errorf("load the VM: %w", err)
+	}
+	if !hasSharedTPM(r) || !r.Spec.Hold().Stops() || r.Spec.Discarded {
+		return nil
+	}
+	saved, err := m.load(ctx, r.Spec.StoragePool, id)
+	switch {
+	case errors.Is(err, vm.ErrConflict):
+		return nil // without a valid record, the destination has confirmed no change
+	case err != nil:
+		return err
+	case saved.Migration != r.Spec.Lock.ID:
+		return nil
+	}
+	state, err := m.Files.ReadAllState(r)
+	if err != nil {
+		return err
+	}
+	state.Live = saved.State.Live
+	if err := m.Files.InstallAllState(r, state); err != nil {
+		return fmt.Errorf("install the state of the TPM: %w", err)
+	}
+	return nil
 }

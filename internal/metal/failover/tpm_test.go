@@ -2,12 +2,14 @@ package failover_test
 
 import (
 	"context"
+	"errors"
 	"net"
 	"os"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/ceph"
+	"freehold.dev/freehold/internal/metal/hypervisor/qemu/tpmproxy"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/testkit/bubble"
 )
@@ -61,8 +63,9 @@ func (h *host) writeTPM(value string) error {
 	}
 	client, server := net.Pipe()
 	listener.conns <- server
-	_, err := client.Read(make([]byte, 1))
-	return err
+	_, writeErr := client.Write([]byte{tpmproxy.Save})
+	_, readErr := client.Read(make([]byte, 1))
+	return errors.Join(writeErr, readErr)
 }
 
 // savedTPM returns the state that a host would recover.
@@ -74,12 +77,16 @@ func (h *host) savedTPM() string {
 	return other.LiveStateVersion("a")
 }
 
+func (h *host) migrate(id string, role metalv1.MigrationRole, hold vm.Hold) {
+	h.edit(func(r *vm.Record) {
+		r.Spec.Lock = &vm.Lock{VMMigration: metalv1.VMMigration{ID: id, Role: role}, Hold: hold}
+	})
+}
+
 func TestConfirmedTPMChangesAreSaved(t *testing.T) {
 	for name, change := range map[string]func(*host){
-		"at rest": func(*host) {},
-		"during a migration": func(h *host) {
-			h.edit(func(r *vm.Record) { r.Spec.Lock = &vm.Lock{VMMigration: metalv1.VMMigration{ID: "m", Role: metalv1.RoleSource}} })
-		},
+		"at rest":            func(*host) {},
+		"during a migration": func(h *host) { h.migrate("m", metalv1.RoleSource, vm.HoldNone) },
 		"after the directory of the VM was replaced": func(h *host) {
 			h.must(h.RemoveTPMSocket("a"))
 			h.must(h.Save(h.t.Context(), "a"))
@@ -124,6 +131,35 @@ func TestTPMWaitsOnlyWithFailover(t *testing.T) {
 			if h.HasTPMSocket("a") != failover {
 				t.Errorf("failover is %t, but the presence of the socket differs", failover)
 			}
+		}
+	})
+}
+
+func TestSourceReclaimsTheTPMOfAnAbortedMigration(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		shared := &pool{}
+		source, destination := newHost(t, shared), newHost(t, shared)
+		source.runVM()
+		destination.runVM()
+		destination.edit(func(r *vm.Record) { r.Spec.Network.Failover = false })
+		source.migrate("m", metalv1.RoleSource, vm.HoldKilled)
+		destination.migrate("m", metalv1.RoleDestination, vm.HoldNone)
+		reclaim := func(want, when string) {
+			t.Helper()
+			source.after(func() { source.state.Live.TPM = []byte("source") }, 0)
+			source.must(source.ReclaimTPM(t.Context(), "a"))
+			if got := source.LiveStateVersion("a"); got != want {
+				t.Errorf("%s, the TPM has %q, want %q", when, got, want)
+			}
+		}
+		reclaim("source", "before a change on the destination")
+		destination.must(destination.writeTPM("destination"))
+		reclaim("destination", "after it")
+		source.migrate("later", metalv1.RoleSource, vm.HoldKilled)
+		reclaim("source", "in another migration")
+		source.after(func() { source.fault = vm.ErrStorageUnavailable }, 0)
+		if err := source.ReclaimTPM(t.Context(), "a"); !errors.Is(err, vm.ErrStorageUnavailable) {
+			t.Errorf("without the pool, the result is %v", err)
 		}
 	})
 }

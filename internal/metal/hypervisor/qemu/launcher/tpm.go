@@ -117,6 +117,10 @@ func startProxy(p Plan, swtpm *os.File) error {
 
 // runProxy is the process that startProxy starts.
 func runProxy(saveSocket string) error {
+	// QEMU has the same user, and could otherwise escape its seccomp filter by tracing this process.
+	if err := unix.Prctl(unix.PR_SET_DUMPABLE, 0, 0, 0, 0); err != nil {
+		return fmt.Errorf("forbid tracing: %w", err)
+	}
 	qemu, qemuErr := tpmproxy.Conn(os.NewFile(3, "QEMU"))
 	swtpm, swtpmErr := tpmproxy.Conn(os.NewFile(4, "swtpm"))
 	if err := errors.Join(qemuErr, swtpmErr); err != nil {
@@ -137,7 +141,10 @@ func startTied(cmd *exec.Cmd) (lifeline int, _ error) {
 		return 0, fmt.Errorf("tie it to QEMU: %w", err)
 	}
 	cmd.ExtraFiles = append(cmd.ExtraFiles, os.NewFile(uintptr(theirs), "lifeline"))
-	return ends[1], cmd.Start()
+	if err := cmd.Start(); err != nil {
+		return 0, fmt.Errorf("run the process: %w", err)
+	}
+	return ends[1], nil
 }
 
 // killOrphanedTPM kills swtpm if QEMU has exited. A compromised one can disarm the lifeline.

@@ -1,8 +1,8 @@
 // Package tpmproxy passes QEMU's traffic to swtpm, and delays the response to a command that changes the TPM's
 // persistent data until metald has saved that data. A key that the guest has stored therefore survives a failover.
 //
-// To request a save, the proxy connects to a Unix socket. metald writes one byte once it has saved the state, and closes
-// the connection without one if it could not. The socket's file outlives metald, and exists only while saves are needed.
+// For each request, the proxy connects to a Unix socket and writes one byte. metald echoes it on success, and closes the
+// connection on failure. The socket's file outlives metald, and exists only while saves are needed.
 package tpmproxy
 
 import (
@@ -18,10 +18,18 @@ import (
 	"golang.org/x/sys/unix"
 )
 
+// The requests to metald.
 const (
-	// saveTimeout outlasts a restart of metald. Waiting forever would hang QEMU's monitor when the guest is reset.
-	saveTimeout = 30 * time.Second
-	retryDelay  = 250 * time.Millisecond
+	// Check precedes a command, and asks whether the storage pool responds.
+	Check = 'c'
+	// Save follows a command, and asks for the state to be saved.
+	Save = 's'
+)
+
+const (
+	// checkTimeout outlasts a restart of metald. While a command waits, QEMU can neither reset nor migrate the guest.
+	checkTimeout = 30 * time.Second
+	retryDelay   = time.Second
 	// bufferBytes exceeds the size of any command or response, each of which is written with one system call.
 	bufferBytes = 16 << 10
 )
@@ -50,7 +58,7 @@ func Conn(socket *os.File) (*net.UnixConn, error) {
 }
 
 // Run passes the traffic of the control channel, and of the data channel that QEMU opens over it, until QEMU or swtpm
-// closes its connection. It does not wait for its goroutines, because its process then exits.
+// closes its connection. The caller must then exit, which ends the remaining goroutines.
 func Run(qemu, swtpm *net.UnixConn, dial Dial) error {
 	ended := make(chan error, 2)
 	go func() { ended <- forwardControl(qemu, swtpm, dial) }()
@@ -120,22 +128,40 @@ func forwardCommands(guest, tpm io.ReadWriter, dial Dial) {
 		if err != nil {
 			return
 		}
-		needsSave := changesPersistentData(buffer[:n])
-		if _, err := tpm.Write(buffer[:n]); err != nil {
+		response, err := execute(tpm, buffer[:n], dial)
+		if err != nil {
 			return
-		}
-		if n, err = tpm.Read(buffer); err != nil {
-			return
-		}
-		response := buffer[:n]
-		succeeded := n >= headerBytes && binary.BigEndian.Uint32(response[codeOffset:]) == 0
-		if needsSave && succeeded && !awaitSave(dial) {
-			response = []byte(nvUnavailable)
 		}
 		if _, err := guest.Write(response); err != nil {
 			return
 		}
 	}
+}
+
+// execute returns the response to a command.
+func execute(tpm io.ReadWriter, command []byte, dial Dial) ([]byte, error) {
+	needsSave := changesPersistentData(command)
+	if needsSave {
+		ctx, cancel := context.WithTimeout(context.Background(), checkTimeout)
+		defer cancel()
+		if !await(ctx, dial, Check) {
+			return []byte(nvUnavailable), nil
+		}
+	}
+	if _, err := tpm.Write(command); err != nil {
+		return nil, fmt.Errorf("send the command: %w", err)
+	}
+	response := make([]byte, bufferBytes)
+	n, err := tpm.Read(response)
+	if err != nil {
+		return nil, fmt.Errorf("read the response: %w", err)
+	}
+	succeeded := n >= headerBytes && binary.BigEndian.Uint32(response[codeOffset:]) == 0
+	if needsSave && succeeded {
+		// The change cannot be undone, so an error would mislead the guest. It waits, as it does for its disk.
+		await(context.Background(), dial, Save)
+	}
+	return response[:n], nil
 }
 
 // changesPersistentData reports whether the purpose of a command is a change that outlasts a loss of power. Other commands
@@ -169,12 +195,10 @@ func changesPersistentData(command []byte) bool {
 	}
 }
 
-// awaitSave reports whether metald has saved the state within saveTimeout, or does not need to.
-func awaitSave(dial Dial) bool {
-	ctx, cancel := context.WithTimeout(context.Background(), saveTimeout)
-	defer cancel()
+// await repeats a request until it succeeds or metald no longer needs it. It returns false if ctx is done first.
+func await(ctx context.Context, dial Dial, request byte) bool {
 	for {
-		err := requestSave(ctx, dial)
+		err := send(ctx, dial, request)
 		if err == nil || errors.Is(err, os.ErrNotExist) {
 			return true
 		}
@@ -186,16 +210,19 @@ func awaitSave(dial Dial) bool {
 	}
 }
 
-func requestSave(ctx context.Context, dial Dial) error {
+func send(ctx context.Context, dial Dial, request byte) error {
 	conn, err := dial(ctx)
 	if err != nil {
-		return err
+		return fmt.Errorf("connect to metald: %w", err)
 	}
 	defer conn.Close()
-	deadline, _ := ctx.Deadline()
-	if err := conn.SetDeadline(deadline); err != nil {
-		return err
+	defer context.AfterFunc(ctx, func() { _ = conn.Close() })()
+	message := []byte{request}
+	if _, err := conn.Write(message); err != nil {
+		return fmt.Errorf("send the request: %w", err)
 	}
-	_, err = conn.Read(make([]byte, 1))
-	return err
+	if _, err := conn.Read(message); err != nil {
+		return fmt.Errorf("read the response: %w", err)
+	}
+	return nil
 }

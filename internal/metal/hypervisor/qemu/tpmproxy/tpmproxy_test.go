@@ -1,6 +1,7 @@
 package tpmproxy
 
 import (
+	"bytes"
 	"context"
 	"encoding/binary"
 	"io"
@@ -39,17 +40,23 @@ func transfer(t *testing.T, from io.Writer, message string, to io.Reader) string
 	return string(buffer[:n])
 }
 
-// metald returns a Dial for a daemon that starts after downtime, and then handles each connection with serve.
-func metald(downtime time.Duration, serve func(net.Conn)) Dial {
-	start := time.Now().Add(downtime)
+// metald returns a Dial for a daemon that refuses connections until start, takes a second for each request, and fails
+// to save until saveAt. Both are relative to now.
+func metald(start, saveAt time.Duration) Dial {
+	began := time.Now()
 	return func(context.Context) (net.Conn, error) {
-		if time.Now().Before(start) {
+		if time.Since(began) < start {
 			return nil, syscall.ECONNREFUSED
 		}
 		client, server := net.Pipe()
 		go func() {
 			defer server.Close()
-			serve(server)
+			request := make([]byte, 1)
+			_, _ = server.Read(request)
+			<-time.After(time.Second)
+			if request[0] == Check || time.Since(began) >= saveAt {
+				_, _ = server.Write(request)
+			}
 		}()
 		return client, nil
 	}
@@ -57,49 +64,56 @@ func metald(downtime time.Duration, serve func(net.Conn)) Dial {
 
 func noSocket(context.Context) (net.Conn, error) { return nil, syscall.ENOENT }
 
+func frozen(context.Context) (net.Conn, error) {
+	conn, _ := net.Pipe()
+	return conn, nil
+}
+
+// fakeTPM records commands, and gives each the same response.
+type fakeTPM struct {
+	bytes.Buffer
+	response string
+}
+
+func (f *fakeTPM) Read(p []byte) (int, error) { return copy(p, f.response), nil }
+
 func TestResponseWaitsForTheSave(t *testing.T) {
-	saves := func(conn net.Conn) {
-		<-time.After(time.Second)
-		_, _ = conn.Write([]byte{0})
-	}
-	fails := func(net.Conn) {}
-	hangs := func(conn net.Conn) { _, _ = io.Copy(io.Discard, conn) }
+	write := command(nvWrite, owner)
 	for _, c := range []struct {
 		name, command, response string
-		downtime                time.Duration
-		// serve is nil if metald has no socket.
-		serve     func(net.Conn)
-		want      string
-		wantDelay time.Duration
+		// If dial is nil, start and saveAt are passed to metald.
+		dial          Dial
+		start, saveAt time.Duration
+		wantDelay     time.Duration
+		wantRefusal   bool
 	}{
-		{"a write", command(nvWrite, owner), success, 0, saves, success, time.Second},
-		{"a new password", command(changeAuth, owner), success, 0, saves, success, time.Second},
-		{"metald restarts", command(nvWrite, owner), success, 10 * time.Second, saves, success, 11 * time.Second},
-		{"metald is down", command(nvWrite, owner), success, time.Hour, saves, nvUnavailable, saveTimeout},
-		{"metald is frozen", command(nvWrite, owner), success, 0, hangs, nvUnavailable, saveTimeout},
-		{"the pool is down", command(nvWrite, owner), success, 0, fails, nvUnavailable, saveTimeout},
-		{"no failover", command(nvWrite, owner), success, 0, nil, success, 0},
-		{"a refused write", command(nvWrite, owner), authFailed, 0, hangs, authFailed, 0},
-		{"a measurement", command(pcrExtend, 7), success, 0, hangs, success, 0},
-		{"the firmware's password", command(changeAuth, platform), success, 0, hangs, success, 0},
-		{"a truncated command", "\x80", "\x80", 0, hangs, "\x80", 0},
+		{name: "a write", command: write, response: success, wantDelay: 2 * time.Second},
+		{name: "a new password", command: command(changeAuth, owner), response: success, wantDelay: 2 * time.Second},
+		{name: "metald restarts", command: write, response: success, start: 10 * time.Second, wantDelay: 12 * time.Second},
+		{name: "the pool fails after the check", command: write, response: success, saveAt: time.Hour, wantDelay: time.Hour},
+		{name: "metald is down", command: write, start: time.Hour, wantDelay: checkTimeout, wantRefusal: true},
+		{name: "metald is frozen", command: write, dial: frozen, wantDelay: checkTimeout, wantRefusal: true},
+		{name: "no failover", command: write, response: success, dial: noSocket},
+		{name: "a wrong password", command: write, response: authFailed, saveAt: time.Hour, wantDelay: time.Second},
+		{name: "a measurement", command: command(pcrExtend, 7), response: success, dial: frozen},
+		{name: "the firmware's password", command: command(changeAuth, platform), response: success, dial: frozen},
+		{name: "a truncated command", command: "\x80", response: "\x80", dial: frozen},
 	} {
 		t.Run(c.name, func(t *testing.T) {
 			bubble.Test(t, func(t *testing.T) {
-				guest, guestEnd := net.Pipe()
-				defer guest.Close()
-				tpm, tpmEnd := net.Pipe()
-				dial := metald(c.downtime, c.serve)
-				if c.serve == nil {
-					dial = noSocket
+				if c.dial == nil {
+					c.dial = metald(c.start, c.saveAt)
 				}
-				go forwardCommands(guestEnd, tpmEnd, dial)
-				start := time.Now()
-				if got := transfer(t, guest, c.command, tpm); got != c.command {
-					t.Errorf("the TPM received %x", got)
+				wantExecuted, wantResponse := c.command, c.response
+				if c.wantRefusal {
+					wantExecuted, wantResponse = "", nvUnavailable
 				}
-				if got := transfer(t, tpm, c.response, guest); got != c.want || time.Since(start) != c.wantDelay {
-					t.Errorf("the guest received %x after %s, want %x after %s", got, time.Since(start), c.want, c.wantDelay)
+				tpm := &fakeTPM{response: c.response}
+				began := time.Now()
+				got, err := execute(tpm, []byte(c.command), c.dial)
+				pathtest.Must(t, err)
+				if string(got) != wantResponse || tpm.String() != wantExecuted || time.Since(began) != c.wantDelay {
+					t.Errorf("the TPM received %x, and the guest %x after %s", tpm.String(), got, time.Since(began))
 				}
 			})
 		})
@@ -119,7 +133,7 @@ func socketPair(t *testing.T) (conns [2]*net.UnixConn) {
 
 func TestRunIntercedesInTheDataChannel(t *testing.T) {
 	qemu, swtpm, data := socketPair(t), socketPair(t), socketPair(t)
-	requested := make(chan bool, 1)
+	requested := make(chan bool, 2)
 	ended := make(chan error, 1)
 	go func() {
 		ended <- Run(qemu[1], swtpm[1], func(ctx context.Context) (net.Conn, error) {
@@ -142,8 +156,8 @@ func TestRunIntercedesInTheDataChannel(t *testing.T) {
 	tpm := os.NewFile(uintptr(binary.NativeEndian.Uint32(rights[unix.CmsgLen(0):])), "tpm")
 	defer tpm.Close()
 	transfer(t, data[0], command(nvWrite, owner), tpm)
-	if got := transfer(t, tpm, success, data[0]); got != success || len(requested) != 1 {
-		t.Errorf("the guest received %x after %d requests to save", got, len(requested))
+	if got := transfer(t, tpm, success, data[0]); got != success || len(requested) != 2 {
+		t.Errorf("the guest received %x after %d requests to metald", got, len(requested))
 	}
 
 	pathtest.Must(t, qemu[0].Close())
