@@ -33,7 +33,7 @@ spec:
 `
 
 // bridgeUplinks moves each host's uplink into the bridge br0. It returns the first three bytes of the LAN's addresses.
-func (s sandbox) bridgeUplinks() (subnet string) {
+func (s sandbox) bridgeUplinks(hosts []string) (subnet string) {
 	for _, host := range hosts {
 		address := strings.Fields(s.ip("-n %s -4 -brief address show eth0", s.namespace(host)))[2]
 		gateway := strings.Fields(s.ip("-n %s route show default", s.namespace(host)))[2]
@@ -50,7 +50,7 @@ func (s sandbox) bridgeUplinks() (subnet string) {
 
 func TestBridgedNetwork(t *testing.T) {
 	s := startSandbox(t)
-	server, leaseFile := dnsmasq.Command(t, "fhdev"+s.id(), fmt.Sprintf("%[1]s.240,%[1]s.249", s.bridgeUplinks()))
+	server, leaseFile := dnsmasq.Command(t, "fhdev"+s.id(), fmt.Sprintf("%[1]s.240,%[1]s.249", s.bridgeUplinks(hosts)))
 	proctest.Start(t, server)
 	for _, name := range hosts {
 		wait.Until(t, name+" reports its bridge", func() (atlasv1.HostStatus, bool) {

@@ -232,7 +232,7 @@ func TestBridgedDebian(t *testing.T) {
 	serve(t, l, http.FileServer(http.Dir(bin)))
 	v.run("curl -fsS -o /test http://" + l.Addr().String() + "/test; chmod +x /test")
 	v.run("(/test -test.v -test.run TestVLANs || true; mv /log /result) >/log 2>&1 &")
-	if result := v.run("cat /result"); !strings.Contains(result, "--- PASS: TestVLANs") {
+	if result := v.run("cat /result"); strings.Count(result, "--- PASS: TestVLANs") != 2 {
 		t.Error(result)
 	}
 

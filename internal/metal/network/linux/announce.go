@@ -16,17 +16,22 @@ func announce(link netlink.Link, a netip.Addr) error {
 	if len(mac) != 6 || link.Attrs().EncapType != "ether" {
 		return nil
 	}
-	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
-	if err != nil {
-		return fmt.Errorf("announce %s: %w", a, err)
-	}
-	defer func() { _ = unix.Close(fd) }()
-	to := &unix.SockaddrLinklayer{Protocol: bigEndian(unix.ETH_P_ARP), Ifindex: link.Attrs().Index, Halen: 6}
-	copy(to.Addr[:], net.HardwareAddr{0xff, 0xff, 0xff, 0xff, 0xff, 0xff})
-	if err := unix.Sendto(fd, arpRequest(mac, a, a, epochTag{}), 0, to); err != nil {
+	if err := broadcast(link, unix.ETH_P_ARP, arpRequest(mac, a, a, epochTag{})); err != nil {
 		return fmt.Errorf("announce %s: %w", a, err)
 	}
 	return nil
+}
+
+// broadcast sends one frame from the link's own MAC address. It must run in the link's namespace.
+func broadcast(link netlink.Link, etherType uint16, payload []byte) error {
+	fd, err := unix.Socket(unix.AF_PACKET, unix.SOCK_DGRAM|unix.SOCK_CLOEXEC, 0)
+	if err != nil {
+		return fmt.Errorf("open a packet socket: %w", err)
+	}
+	defer func() { _ = unix.Close(fd) }()
+	to := &unix.SockaddrLinklayer{Protocol: bigEndian(etherType), Ifindex: link.Attrs().Index, Halen: 6}
+	copy(to.Addr[:], net.HardwareAddr{0xff, 0xff, 0xff, 0xff, 0xff, 0xff})
+	return unix.Sendto(fd, payload, 0, to)
 }
 
 func bigEndian(n uint16) uint16 {

@@ -5,10 +5,12 @@
 package linux
 
 import (
+	"cmp"
 	"strings"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/testkit/pathtest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -194,4 +196,29 @@ func TestVLANs(t *testing.T) {
 	m.host.run(t, "ip link set br0 type bridge vlan_filtering 0")
 	waitFault(t, fault, "turn on its VLAN filtering")
 	checkFrames(t, ten.namespace, native.namespace)
+}
+
+// TestVLANsAfterFailover is also run in a guest by TestBridgedDebian in test/metal.
+func TestVLANsAfterFailover(t *testing.T) {
+	stale, next := bridgedHosts(t)
+	for _, m := range []*testHost{stale, next} {
+		if _, err := m.host.try("ip link set br0 type bridge vlan_filtering 1; bridge vlan add dev eth0 vid 10-20"); err != nil {
+			t.Skipf("the kernel cannot filter VLANs: %v", err)
+		}
+	}
+	inVLAN := func(slot, epoch, vlan int) network.Attachment {
+		a := bridgedInEpoch(slot, epoch)
+		a.Bridged[0].VLAN = vlan
+		return a
+	}
+	stale.startBridged(inVLAN(1, 1, 10), 80)
+	stale.startBridged(inVLAN(2, 1, 10), 80)
+	stale.startBridged(inVLAN(3, 1, 0), 80)
+	next.attach(inVLAN(1, 2, 20))
+	next.attach(inVLAN(2, 2, 10))
+	next.attach(inVLAN(3, 2, 0))
+	for _, slot := range []int{2, 3} {
+		waitFault(t, func() error { return cmp.Or(stale.net.shared.ageYields(), stale.net.Fault(slot)) }, errYielded.Error())
+	}
+	stale.wantYieldFault(1, false, "after a notice in another VLAN")
 }

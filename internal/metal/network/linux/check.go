@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"github.com/google/nftables"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
@@ -49,7 +50,7 @@ func Check(ctx context.Context, prefix, uplink string) []Finding {
 		return all
 	}
 	defer ns.close()
-	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkEpochTable, checkInterlock, checkLimits, checkWireGuard} {
+	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkEpochTables, checkInterlock, checkLimits, checkWireGuard} {
 		all = append(all, try(ns))
 	}
 	host, err := openNamespace(selfNamespace)
@@ -89,14 +90,23 @@ func checkTables(ns *namespace) Finding {
 	return finding("nftables", "load host and guest rules", err)
 }
 
-func checkEpochTable(ns *namespace) Finding {
-	example := epochClaim{netip.MustParseAddr("192.0.2.1"), newEpochTag("vm", 1)}
-	rules := epochRules{Uplinks: []string{"eth0"}, Claims: map[string]epochClaim{"fh1": example}}
-	_, err := ns.ensureTable(names{}.epochTable(), nil, digest(rules), func(r *ruleset) { rules.build(r, nil) })
-	if err != nil {
-		err = fmt.Errorf("VMs that can fail over need a kernel with CONFIG_NF_TABLES_ARP for their public addresses: %w", err)
+func checkEpochTables(ns *namespace) Finding {
+	const name, detail = "failover rules", "nftables families arp, ip and bridge"
+	example := epochs{claims: map[string]epochClaim{
+		"fh1":  {Link: "fh1", Address: netip.MustParseAddr("192.0.2.1")},
+		"fh1a": {Link: "fh1a"},
+	}}
+	for _, family := range epochFamilies {
+		rules := epochRules{Uplinks: []string{"eth0"}, Claims: example.claimsIn(family)}
+		_, err := ns.ensureTable(names{}.epochTable(family), nil, digest(rules), func(r *ruleset) { rules.build(r, &example) })
+		switch {
+		case err != nil && family == nftables.TableFamilyBridge:
+			return Finding{name, Warn, fmt.Sprintf("without CONFIG_NF_TABLES_BRIDGE, VMs that boot from Ceph cannot have bridged interfaces: %v", err)}
+		case err != nil:
+			return finding(name, detail, fmt.Errorf("VMs that can fail over need CONFIG_NF_TABLES_ARP and CONFIG_NF_TABLES_IPV4 for their public addresses: %w", err))
+		}
 	}
-	return finding("ARP rules", "nftables family arp", err)
+	return finding(name, detail, nil)
 }
 
 func checkInterlock(ns *namespace) Finding {

@@ -22,7 +22,7 @@ func TestCheck(t *testing.T) {
 		found[f.Name] = f.Verdict
 	}
 	// The other tests in this package require these features.
-	for name, worst := range map[string]string{"namespaces": OK, "tap devices": OK, "veth pairs": OK, "nftables": OK, "ARP rules": OK, "interlock": OK, "rate limits": OK, "WireGuard": Warn, "IPv6": Warn} {
+	for name, worst := range map[string]string{"namespaces": OK, "tap devices": OK, "veth pairs": OK, "nftables": OK, "failover rules": OK, "interlock": OK, "rate limits": OK, "WireGuard": Warn, "IPv6": Warn} {
 		if v := found[name]; v != OK && v != worst {
 			t.Errorf("%s: %q", name, v)
 		}

@@ -41,7 +41,7 @@ func (n *Network) watchAddresses(ctx context.Context) {
 	var rounds health
 	for ctx.Err() == nil {
 		end := time.Now().Add(roundDuration)
-		err := n.probeRound(ctx, cs)
+		err := errors.Join(n.shared.sendNotices(), n.probeRound(ctx, cs))
 		newFault := rounds.record(err)
 		if newFault {
 			n.Log.Warn("failed to check for address conflicts; retrying", "error", err)
@@ -53,7 +53,7 @@ func (n *Network) watchAddresses(ctx context.Context) {
 
 // probeRound probes for the addresses that are due, and announces those whose rival has left.
 func (n *Network) probeRound(ctx context.Context, cs claims) error {
-	if err := n.shared.noteYielded(); err != nil {
+	if err := n.shared.ageYields(); err != nil {
 		return err
 	}
 	plan := n.shared.planRound(cs)

@@ -223,6 +223,9 @@ func (n *Network) Fault(slot int) error {
 	if n.Isolated(slot) {
 		return ErrIsolated
 	}
+	if err := n.shared.yieldFault(slot); err != nil {
+		return err
+	}
 	a := n.attachment(slot)
 	if err := a.health.fault(); err != nil {
 		return fmt.Errorf("cannot repair the virtual machine's network: %w", err)
@@ -256,7 +259,7 @@ func (n *Network) CheckConnected(slot int, nics []metalv1.BridgedNIC) error {
 		return errors.New("a tap device of the virtual machine is down or was replaced")
 	}
 	a := n.attachment(slot)
-	return cmp.Or(a.health.fault(), a.portStatus().fault, n.checkForwarding(slot, nics))
+	return cmp.Or(n.shared.yieldFault(slot), a.health.fault(), a.portStatus().fault, n.checkForwarding(slot, nics))
 }
 
 // CheckPath is like PathFault, but confirms a fault first, because the uplink may have just come back.

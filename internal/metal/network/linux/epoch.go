@@ -7,40 +7,31 @@ import (
 	"fmt"
 	"maps"
 	"math"
+	"net"
 	"net/netip"
-	"os"
 	"slices"
-	"strings"
 	"time"
 
 	"github.com/google/nftables"
-	"github.com/google/nftables/binaryutil"
-	"github.com/google/nftables/expr"
-	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/metal/network"
 )
 
-// A host whose processes are dead or frozen still answers ARP requests for its VMs. To silence it after a
-// failover, probes carry the VM's epoch. When the kernel sees a higher epoch than its own, it yields the
-// address: an nftables rule adds the address to a set, and another drops the replies for that set.
+// A host whose processes are dead or frozen still answers ARP requests for its VMs and forwards their traffic.
+// To silence it after a failover, the VM's new host broadcasts the VM's epoch, in probes and in notices. When the
+// kernel sees a higher epoch than its own, it yields the claim: an nftables rule adds it to a set, and others
+// drop the packets for that set.
+//
+// The broadcasts are unauthenticated, so each affects only what the VM has on the LAN that it arrives from. Only
+// a running daemon ends a yield, so that a forged one does no lasting harm and a genuine one outlasts its sender.
 
-const (
-	// yieldTimeout is how long an address stays yielded after the last probe from the VM's new host.
-	yieldTimeout = 10 * time.Minute
+// yieldRounds is for how many rounds a claim stays yielded after the last broadcast. Unlike a clock, rounds leave a
+// daemon that has just started or thawed the time to isolate its stale VMs.
+const yieldRounds = int(10 * time.Minute / roundDuration)
 
-	// yieldedSet has the yielded addresses.
-	yieldedSet = "yielded"
-	// claimSet stores the claims for a restarted daemon. No rule uses it.
-	claimSet = "claims"
-)
-
-// Offsets in an ARP packet.
-const (
-	arpSenderOffset    = 14
-	arpTargetMACOffset = 18
-	arpTargetOffset    = 24
-)
+// errYielded is the fault of a VM while one of its claims is yielded.
+var errYielded = errors.New("the host is dropping traffic of the virtual machine, because another machine on the LAN reports that it has failed over; " +
+	"that ends 10 minutes after the last report")
 
 // epochTag is a hash of a VM's ID, followed by its epoch in network byte order. It is zero for a VM that
 // cannot fail over.
@@ -48,142 +39,245 @@ type epochTag [6]byte
 
 const tagHashBytes = 4
 
+// newEpochTag returns the zero tag unless epoch is positive.
 func newEpochTag(id string, epoch int) (tag epochTag) {
+	if epoch <= 0 {
+		return tag
+	}
 	hash := sha256.Sum256([]byte(id))
 	copy(tag[:], hash[:tagHashBytes])
 	binary.BigEndian.PutUint16(tag[tagHashBytes:], uint16(min(epoch, math.MaxUint16)))
 	return tag
 }
 
-// epochClaim is the public address of a VM in one epoch.
+func (t epochTag) hasFailedOver() bool { return binary.BigEndian.Uint16(t[tagHashBytes:]) > 1 }
+
+// epochClaim is the public address or one bridged NIC of a VM in one epoch.
 type epochClaim struct {
+	// Link is the name of the VM's veth or of the NIC's port.
+	Link string
+	// Address is set for a veth, and MAC for a port.
 	Address netip.Addr
+	MAC     [6]byte
 	Tag     epochTag
 }
 
-// epochClaimOf returns the zero claim if want has no epoch or no public address.
-func epochClaimOf(want network.Attachment) epochClaim {
-	if want.Epoch <= 0 || !want.Spec.PublicIPv4.IsValid() {
-		return epochClaim{}
+func (c epochClaim) isBridged() bool { return !c.Address.IsValid() }
+
+// subject returns the address that the claim is about.
+func (c epochClaim) subject() []byte {
+	if c.isBridged() {
+		return c.MAC[:]
 	}
-	return epochClaim{want.Spec.PublicIPv4, newEpochTag(want.ID, want.Epoch)}
+	return c.Address.AsSlice()
 }
 
-// epochs is the state of the host's ARP table, which exists only while there are claims.
+// epochClaims returns the claims of want, which has none without an epoch.
+func (n names) epochClaims(want network.Attachment) (all []epochClaim) {
+	if want.Epoch <= 0 {
+		return nil
+	}
+	tag := newEpochTag(want.ID, want.Epoch)
+	if want.Spec.PublicIPv4.IsValid() {
+		all = append(all, epochClaim{Link: n.veth(want.Slot), Address: want.Spec.PublicIPv4, Tag: tag})
+	}
+	for _, nic := range want.Bridged {
+		claim := epochClaim{Link: n.port(want.Slot, nic.Index), Tag: tag}
+		mac, _ := net.ParseMAC(nic.MAC) // the spec has been validated
+		copy(claim.MAC[:], mac)
+		all = append(all, claim)
+	}
+	return all
+}
+
+func (n names) claimSlot(c epochClaim) int {
+	parse := n.vethSlot
+	if c.isBridged() {
+		parse = n.portSlot
+	}
+	slot, _ := parse(c.Link)
+	return slot
+}
+
+// yield is what is known about a claim for which the kernel has seen a higher epoch.
+type yield struct {
+	heardAt time.Time
+	// quietRounds counts the rounds since then.
+	quietRounds int
+}
+
+// epochs is the state of the host's epoch tables.
 type epochs struct {
-	// claims are keyed by veth name. An isolated slot keeps its claim, so that it still notices a failover.
+	// claims are keyed by link. An isolated slot keeps its claims, so that it still notices a failover.
 	claims map[string]epochClaim
-	// yielded has the time until which each claim is yielded. It outlasts a firewall reload, which empties the set.
-	yielded map[epochClaim]time.Time
-	exists  bool
-	applied *appliedTable
+	// yields outlast a firewall reload, which empties the sets.
+	yields map[epochClaim]yield
+	// tables has a key for each table that exists, which it does only while it has claims.
+	tables map[nftables.TableFamily]*appliedTable
+	// notifiedAt has the time of the last notice for each claim.
+	notifiedAt map[epochClaim]time.Time
 }
 
-func (e *epochs) isYielded(claim epochClaim) bool { return time.Now().Before(e.yielded[claim]) }
-
-func (n names) epochTable() *nftables.Table {
-	return &nftables.Table{Name: n.table(), Family: nftables.TableFamilyARP}
+func (e *epochs) isYielded(claim epochClaim) bool {
+	y, ok := e.yields[claim]
+	return ok && y.quietRounds < yieldRounds
 }
 
-// adoptEpochs continues with the state of a previous process. It drops the claims of slots that have no
-// veth, which come from a saved ruleset.
+// claimsIn returns the claims that the table of a family has, sorted by link.
+func (e *epochs) claimsIn(family nftables.TableFamily) (all []epochClaim) {
+	for _, link := range slices.Sorted(maps.Keys(e.claims)) {
+		claim := e.claims[link]
+		if claim.isBridged() == (family == nftables.TableFamilyBridge) {
+			all = append(all, claim)
+		}
+	}
+	return all
+}
+
+// adoptEpochs continues with the state of a previous process. It drops the claims whose link is missing, which come
+// from a saved ruleset.
 func (s *shared) adoptEpochs(stored epochs) {
-	maps.DeleteFunc(stored.claims, func(veth string, _ epochClaim) bool { return s.view.index(veth) == 0 })
+	maps.DeleteFunc(stored.claims, func(link string, _ epochClaim) bool { return s.view.index(link) == 0 })
 	s.epochs = stored
 	s.forgetFormerClaims()
 }
 
 func (s *shared) forgetFormerClaims() {
-	current := slices.Collect(maps.Values(s.epochs.claims))
-	maps.DeleteFunc(s.epochs.yielded, func(claim epochClaim, _ time.Time) bool { return !slices.Contains(current, claim) })
+	e := &s.epochs
+	maps.DeleteFunc(e.yields, func(c epochClaim, _ yield) bool { return e.claims[c.Link] != c })
+	maps.DeleteFunc(e.notifiedAt, func(c epochClaim, _ time.Time) bool { return e.claims[c.Link] != c })
+	s.publishYields()
 }
 
-// setEpoch changes the slot's claim, which may be zero. Call it after setPublic.
-func (s *shared) setEpoch(slot int, claim epochClaim) error {
-	name := s.network.veth(slot)
+func (s *shared) publishYields() {
+	slots := map[int]bool{}
+	for claim := range s.epochs.yields {
+		if s.epochs.isYielded(claim) {
+			slots[s.network.claimSlot(claim)] = true
+		}
+	}
+	s.yieldedSlots.Store(&slots)
+}
+
+// yieldFault returns errYielded while a claim of the slot is yielded. It does not block.
+func (s *shared) yieldFault(slot int) error {
+	if slots := s.yieldedSlots.Load(); slots != nil && (*slots)[slot] {
+		return errYielded
+	}
+	return nil
+}
+
+// setClaims replaces the slot's claims. Call it after setPublic.
+func (s *shared) setClaims(slot int, claims []epochClaim) error {
 	previous := s.epochs.claims
 	next := maps.Clone(previous)
-	next[name] = claim
+	maps.DeleteFunc(next, func(_ string, c epochClaim) bool { return s.network.claimSlot(c) == slot })
+	for _, claim := range claims {
+		next[claim.Link] = claim
+	}
 	holders := map[netip.Addr]string{}
 	for veth, a := range s.public {
 		holders[a] = veth
 	}
 	// The claim of an isolated slot must not silence another VM that has since received the address.
-	maps.DeleteFunc(next, func(veth string, c epochClaim) bool {
+	maps.DeleteFunc(next, func(link string, c epochClaim) bool {
 		holder, held := holders[c.Address]
-		return c == epochClaim{} || (held && holder != veth)
+		return held && holder != link
 	})
 	if maps.Equal(next, previous) {
 		return nil
 	}
 	s.epochs.claims = next
-	if err := s.ensureEpochTable(); err != nil {
+	if err := s.ensureEpochTables(); err != nil {
 		s.epochs.claims = previous // roll back so that the next call retries
 		return err
 	}
 	s.forgetFormerClaims()
-	if next[name] != previous[name] {
+	if veth := s.network.veth(slot); next[veth] != previous[veth] {
 		// The VM may have been on another host in between.
-		maps.DeleteFunc(s.announced, func(e entry, _ string) bool { return e.addr == claim.Address })
+		maps.DeleteFunc(s.announced, func(e entry, _ string) bool { return e.addr == next[veth].Address })
 	}
 	return nil
 }
 
-// ensureEpochTable writes or deletes the ARP table. Unchanged claims stay yielded.
-func (s *shared) ensureEpochTable() (err error) {
-	e := &s.epochs
-	table := s.network.epochTable()
-	if len(e.claims) == 0 {
-		return s.deleteEpochTable()
+// ensureEpochTables writes or deletes the epoch tables. Unchanged claims stay yielded.
+func (s *shared) ensureEpochTables() (err error) {
+	for _, family := range epochFamilies {
+		err = errors.Join(err, s.ensureEpochTable(family))
 	}
-	rules := epochRules{Uplinks: s.info.uplinks, Claims: e.claims}
-	e.applied, err = s.network.host.ensureTable(table, e.applied, digest(rules), func(r *ruleset) {
-		r.err = s.readYielded()
-		rules.build(r, e.yielded)
+	return err
+}
+
+func (s *shared) ensureEpochTable(family nftables.TableFamily) error {
+	e := &s.epochs
+	rules := epochRules{Prefix: s.network.Prefix, Uplinks: s.info.uplinks, Claims: e.claimsIn(family)}
+	if len(rules.Claims) == 0 {
+		return s.deleteEpochTable(family)
+	}
+	yielded := slices.DeleteFunc(slices.Clone(rules.Claims), func(c epochClaim) bool { return !e.isYielded(c) })
+	applied, err := s.network.host.ensureTable(s.network.epochTable(family), e.tables[family], digest([]any{rules, yielded}), func(r *ruleset) {
+		r.err = s.readYields()
+		rules.build(r, e)
 	})
 	if err != nil {
-		return fmt.Errorf("install the ARP rules for failover: %w", err)
+		return fmt.Errorf("install the %s rules for failover: %w", epochFamilyName(family), err)
 	}
-	e.exists = true
+	e.tables[family] = applied
 	return nil
 }
 
-func (s *shared) deleteEpochTable() error {
-	if !s.epochs.exists {
+func (s *shared) deleteEpochTable(family nftables.TableFamily) error {
+	if _, exists := s.epochs.tables[family]; !exists {
 		return nil // the kernel may lack the family
 	}
-	if err := s.network.host.deleteTable(s.network.epochTable()); err != nil {
-		return fmt.Errorf("remove the ARP rules for failover: %w", err)
+	if err := s.network.host.deleteTable(s.network.epochTable(family)); err != nil {
+		return fmt.Errorf("remove the %s rules for failover: %w", epochFamilyName(family), err)
 	}
-	s.epochs.exists = false
-	s.epochs.applied = nil
+	delete(s.epochs.tables, family)
 	return nil
 }
 
-// noteYielded is readYielded for a caller that does not hold s.mu.
-func (s *shared) noteYielded() error {
+// ageYields counts a round, and ends the yields that have been quiet for yieldRounds.
+func (s *shared) ageYields() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	return s.readYielded()
+	e := &s.epochs
+	if err := s.readYields(); err != nil || len(e.yields) == 0 {
+		return err
+	}
+	for claim, y := range e.yields {
+		y.quietRounds++
+		e.yields[claim] = y
+		if y.quietRounds == yieldRounds {
+			s.network.Log.Warn("no other host reports a VM anymore; passing its traffic again", "link", claim.Link)
+		}
+	}
+	if err := s.ensureEpochTables(); err != nil {
+		return err
+	}
+	s.publishYields()
+	return nil
 }
 
-// readYielded records the claims that the kernel has yielded. The kernel does not report them by itself.
-func (s *shared) readYielded() error {
-	if len(s.epochs.claims) == 0 {
-		return nil
-	}
-	stored, err := s.network.host.readEpochTable(s.network.epochTable())
+// readYields records the claims that the kernel has yielded. The kernel does not report them by itself.
+func (s *shared) readYields() error {
+	// precision covers the rounding of the kernel's timers and the time that a read takes.
+	const precision = time.Second
+	e := &s.epochs
+	stored, err := s.network.readEpochTables(slices.Collect(maps.Keys(e.tables)))
 	if err != nil {
 		return err
 	}
-	for veth, claim := range s.epochs.claims {
-		if !stored.isYielded(claim) {
+	for claim, y := range stored.yields {
+		heardAgain := y.heardAt.After(e.yields[claim].heardAt.Add(precision))
+		if e.claims[claim.Link] != claim || !heardAgain {
 			continue
 		}
-		if !s.epochs.isYielded(claim) {
-			s.network.Log.Warn("a VM has failed over to another host; no longer answering for its address", "link", veth, "address", claim.Address)
+		if !e.isYielded(claim) {
+			s.network.Log.Warn("a VM has failed over to another host; dropping its traffic", "link", claim.Link)
 		}
-		s.epochs.yielded[claim] = stored.yielded[claim]
+		e.yields[claim] = y
+		s.publishYields()
 	}
 	return nil
 }
@@ -192,100 +286,9 @@ func (s *shared) readYielded() error {
 func (s *shared) hasYielded(a netip.Addr) (bool, error) {
 	for _, claim := range s.epochs.claims {
 		if claim.Address == a {
-			err := s.readYielded()
+			err := s.readYields()
 			return s.epochs.isYielded(claim), err
 		}
 	}
 	return false, nil
-}
-
-// epochRules holds the inputs of the ARP table.
-type epochRules struct {
-	Uplinks []string
-	Claims  map[string]epochClaim
-}
-
-// An element of claimSet is a veth name, an address and a tag, which is padded to a multiple of four bytes.
-const (
-	claimAddressOffset = unix.IFNAMSIZ
-	claimTagOffset     = claimAddressOffset + 4
-	claimBytes         = claimTagOffset + 8
-)
-
-// build writes the table. yieldedUntil has the initial elements of yieldedSet.
-func (e epochRules) build(r *ruleset, yieldedUntil map[epochClaim]time.Time) {
-	const hookIn, hookOut = 0, 1
-	var claims, addresses []nftables.SetElement
-	for veth, claim := range e.Claims {
-		claims = append(claims, nftables.SetElement{Key: slices.Concat(ifname(veth), claim.Address.AsSlice(), claim.Tag[:], []byte{0, 0})})
-		if left := time.Until(yieldedUntil[claim]); left >= time.Second {
-			addresses = append(addresses, nftables.SetElement{Key: claim.Address.AsSlice(), Timeout: left})
-		}
-	}
-	r.set(&nftables.Set{Name: claimSet, KeyType: nftables.MustConcatSetType(nftables.TypeIFName, nftables.TypeIPAddr, nftables.TypeEtherAddr)}, claims)
-	yielded := r.set(&nftables.Set{
-		Name: yieldedSet, KeyType: nftables.TypeIPAddr, KeyByteOrder: binaryutil.BigEndian,
-		Dynamic: true, HasTimeout: true, Timeout: yieldTimeout, Size: maxSlot,
-	}, addresses)
-	load := func(offset, length uint32) expr.Any {
-		return &expr.Payload{DestRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: offset, Len: length}
-	}
-
-	// Only the LAN is trusted: a guest on a private bridge can also send ARP packets to the host.
-	probes := r.chain("from_uplink")
-	input := r.hook("input", nftables.ChainTypeFilter, nftables.ChainHookRef(hookIn), nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
-	for _, uplink := range e.Uplinks {
-		r.rule(input, iif(uplink), jump(probes))
-	}
-	for _, veth := range slices.Sorted(maps.Keys(e.Claims)) {
-		claim := e.Claims[veth]
-		r.rule(probes, []expr.Any{
-			load(arpTargetOffset, 4), compare(expr.CmpOpEq, claim.Address.AsSlice()...),
-			load(arpTargetMACOffset, tagHashBytes), compare(expr.CmpOpEq, claim.Tag[:tagHashBytes]...),
-			load(arpTargetMACOffset+tagHashBytes, 2), compare(expr.CmpOpGt, claim.Tag[tagHashBytes:]...),
-			load(arpTargetOffset, 4), &expr.Dynset{SrcRegKey: 1, SetName: yielded.Name, SetID: yielded.ID, Operation: unix.NFT_DYNSET_OP_UPDATE},
-		})
-	}
-
-	// Filtering replies instead of requests also catches those that the kernel has delayed.
-	output := r.hook("output", nftables.ChainTypeFilter, nftables.ChainHookRef(hookOut), nftables.ChainPriorityFilter, nftables.ChainPolicyAccept)
-	r.rule(output, []expr.Any{load(arpSenderOffset, 4), &expr.Lookup{SourceRegister: 1, SetName: yielded.Name, SetID: yielded.ID}}, drop())
-}
-
-// readEpochTable returns the kernel's state, which is empty if the table does not exist.
-func (n *namespace) readEpochTable(table *nftables.Table) (epochs, error) {
-	stored := epochs{claims: map[string]epochClaim{}, yielded: map[epochClaim]time.Time{}}
-	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
-	if err != nil {
-		return stored, fmt.Errorf("open nftables: %w", err)
-	}
-	elements := map[string][]nftables.SetElement{}
-	for _, name := range []string{claimSet, yieldedSet} {
-		set, err := conn.GetSetByName(table, name)
-		if errors.Is(err, os.ErrNotExist) {
-			continue
-		}
-		if err == nil {
-			elements[name], err = conn.GetSetElements(set)
-		}
-		if err != nil {
-			return stored, fmt.Errorf("read set %s of table arp %s: %w", name, table.Name, err)
-		}
-		stored.exists = true
-	}
-	expiry := map[netip.Addr]time.Time{}
-	for _, e := range elements[yieldedSet] {
-		expiry[addrOf(e.Key)] = time.Now().Add(e.Expires)
-	}
-	for _, e := range elements[claimSet] {
-		if len(e.Key) != claimBytes {
-			continue
-		}
-		claim := epochClaim{addrOf(e.Key[claimAddressOffset:claimTagOffset]), epochTag(e.Key[claimTagOffset:])}
-		stored.claims[strings.TrimRight(string(e.Key[:claimAddressOffset]), "\x00")] = claim
-		if until, ok := expiry[claim.Address]; ok {
-			stored.yielded[claim] = until
-		}
-	}
-	return stored, nil
 }

@@ -131,15 +131,19 @@ func TestYieldedAddressIsNotAnnounced(t *testing.T) {
 
 func TestEpochRulesAreRestored(t *testing.T) {
 	m := newTestHost(t)
-	m.attach(inEpoch(1, 1))
+	vm := inEpoch(1, 1)
+	vm.Bridged = bridgedInEpoch(1, 1).Bridged
+	m.attach(vm)
 	defer m.run()()
-	table := "arp " + m.net.table()
-	want := m.host.run(t, "nft list table "+table)
-	for _, damage := range []string{"delete table " + table, "flush chain " + table + " output"} {
-		m.host.run(t, "nft "+damage)
-		wait.Until(t, "the table is restored after "+damage, func() (string, bool) {
-			got, _ := m.host.try("nft list table " + table)
-			return got, got == want && strings.Contains(got, "drop")
-		})
+	for family, chain := range map[string]string{"arp": "output", "ip": "postrouting", "bridge": "prerouting"} {
+		table := family + " " + m.net.table()
+		want := m.host.run(t, "nft list table "+table)
+		for _, damage := range []string{"delete table " + table, "flush chain " + table + " " + chain} {
+			m.host.run(t, "nft "+damage)
+			wait.Until(t, "the table is restored after "+damage, func() (string, bool) {
+				got, _ := m.host.try("nft list table " + table)
+				return got, got == want && strings.Contains(got, "drop")
+			})
+		}
 	}
 }

@@ -221,7 +221,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 		routed.Spec.MeshIPv4 = netip.Addr{}
 		routed.Spec.MeshIPv6 = netip.Addr{}
 	}
-	host, err := n.shared.ensure(want.Slot, routed.Spec, epochClaimOf(want))
+	host, err := n.shared.ensure(want.Slot, routed.Spec, n.epochClaims(want))
 	if err != nil {
 		return network.Link{}, err
 	}
@@ -264,6 +264,7 @@ func (n *Network) ensure(a *attachment, want network.Attachment) (network.Link, 
 	if err := n.shared.attach(routed); err != nil {
 		return network.Link{}, err
 	}
+	_ = n.shared.sendNotices() // before the guest starts; the next round retries and reports a failure
 	link := network.Link{Namespace: n.path(want.Slot), Tap: tapName, MTU: mtu, Guest: guestConfig(want, mtu)}
 	for _, nic := range want.Bridged {
 		link.BridgedTaps[nic.Index] = n.port(want.Slot, nic.Index)

@@ -47,7 +47,7 @@ func (n *Network) checkUnclaimed(ctx context.Context, want network.Attachment) e
 	if !want.Probe || !a.IsValid() || n.Isolated(want.Slot) {
 		return nil
 	}
-	return n.probeAddress(ctx, a, epochClaimOf(want).Tag)
+	return n.probeAddress(ctx, a, newEpochTag(want.ID, want.Epoch))
 }
 
 // ProbeAddress returns a [*network.ConflictError] if something other than a VM on this host has the IPv4

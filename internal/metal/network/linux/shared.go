@@ -61,6 +61,8 @@ type shared struct {
 	uplink atomic.Pointer[uplinkState]
 	// bridges is what the last refresh found. It is not guarded by mu.
 	bridges atomic.Pointer[[]metalv1.Bridge]
+	// yieldedSlots has the slots with a yielded claim. It is not guarded by mu, and the map is never modified.
+	yieldedSlots atomic.Pointer[map[int]bool]
 }
 
 // hostInfo holds the host properties that affect a VM's network.
@@ -78,7 +80,7 @@ type hostInfo struct {
 func (s *shared) invalidate() { s.refreshedAt = time.Time{} }
 
 // ensure configures the shared state and assigns or releases the slot's public address.
-func (s *shared) ensure(slot int, spec metalv1.NetworkSpec, claim epochClaim) (hostInfo, error) {
+func (s *shared) ensure(slot int, spec metalv1.NetworkSpec, claims []epochClaim) (hostInfo, error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if err := s.refreshAndRepair(); err != nil {
@@ -91,7 +93,7 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec, claim epochClaim) (h
 	if err := s.setPublic(slot, public); err != nil {
 		return hostInfo{}, err
 	}
-	if err := s.setEpoch(slot, claim); err != nil {
+	if err := s.setClaims(slot, claims); err != nil {
 		return hostInfo{}, err
 	}
 	if err := s.setAccess(slot, hostAccess(spec, s.info.addresses, s.server)); err != nil {
@@ -121,7 +123,7 @@ func (s *shared) repair() (err error) {
 	if err := s.ensureTable(); err != nil {
 		return err
 	}
-	if err := s.ensureEpochTable(); err != nil {
+	if err := s.ensureEpochTables(); err != nil {
 		return err
 	}
 	if s.interlock == nil {
@@ -222,7 +224,7 @@ func (s *shared) refresh() error {
 		if err != nil {
 			return err
 		}
-		stored, err := n.host.readEpochTable(n.epochTable())
+		stored, err := n.readEpochTables(epochFamilies)
 		if err != nil {
 			return err
 		}
@@ -461,7 +463,7 @@ func (s *shared) detach(slot int) error {
 	if err := s.setPublic(slot, netip.Addr{}); err != nil {
 		return err
 	}
-	if err := s.setEpoch(slot, epochClaim{}); err != nil {
+	if err := s.setClaims(slot, nil); err != nil {
 		return err
 	}
 	if err := s.setAccess(slot, nil); err != nil {
@@ -492,7 +494,7 @@ func (s *shared) deleteTableIfUnused() error {
 	}
 	s.table = nil
 	s.inUse = false
-	if err := s.ensureEpochTable(); err != nil {
+	if err := s.ensureEpochTables(); err != nil {
 		return err
 	}
 	if err := s.network.host.deleteTable(inetTable(s.network.table())); err != nil {

@@ -98,7 +98,7 @@ func (s *shared) restoreTable() error {
 	if !s.inUse {
 		return nil
 	}
-	return errors.Join(s.ensureTable(), s.ensureEpochTable())
+	return errors.Join(s.ensureTable(), s.ensureEpochTables())
 }
 
 const guestTableName = "freehold"
