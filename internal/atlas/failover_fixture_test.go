@@ -83,9 +83,9 @@ func (f fencing) Addresses(ctx context.Context, pool, host string) ([]netip.Addr
 	return f.Storage.Addresses(ctx, pool, host)
 }
 
-func (f fencing) HasRecord(ctx context.Context, pool, id string) (bool, error) {
-	defer f.note(ctx, "HasRecord")
-	return f.Storage.HasRecord(ctx, pool, id)
+func (f fencing) Record(ctx context.Context, pool, id string) ([]byte, bool, error) {
+	defer f.note(ctx, "Record")
+	return f.Storage.Record(ctx, pool, id)
 }
 
 func (f fencing) Block(ctx context.Context, pool string, a netip.Addr) error {

@@ -159,7 +159,7 @@ func (m *model) step() {
 // pause lets time pass. It often ends in the middle of a failover.
 func (m *model) pause() {
 	delay := time.Duration(pick(m.chaos, 0, 300, 1000, 3000, 10_000, 25_000, 45_000)) * time.Millisecond
-	call := pick(m.chaos, "", "", "", "HasRecord", "Block", "Evict", "Unblock")
+	call := pick(m.chaos, "", "", "", "Record", "Block", "Evict", "Unblock")
 	paused, resume := m.fencing.pause(call)
 	resume()
 	select {

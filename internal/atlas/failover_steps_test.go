@@ -106,7 +106,7 @@ func TestFailoverIsInterrupted(t *testing.T) {
 			<-time.After(time.Minute)
 		},
 	}
-	for i, step := range []string{"HasRecord", "Block", "Evict", "reassign", "recover", "discard", "Unblock"} {
+	for i, step := range []string{"Record", "Block", "Evict", "reassign", "recover", "discard", "Unblock"} {
 		for _, name := range sample(slices.Sorted(maps.Keys(interruptions)), i) {
 			t.Run(name+" after "+step, func(t *testing.T) {
 				withFailover(t, func(_ *testing.T, o *outage) {

@@ -1,7 +1,11 @@
 package atlastest
 
 import (
+	"bytes"
 	"cmp"
+	"compress/gzip"
+	"encoding/json"
+	"errors"
 	"net/http"
 	"time"
 
@@ -26,6 +30,34 @@ type record struct {
 	machine
 	// manifests is keyed by the ID of a volume.
 	manifests map[string]string
+	format    int
+	damaged   bool
+}
+
+// encode returns the record as Ceph has it, but with nothing except its header.
+func (r *record) encode() ([]byte, error) {
+	header := metalv1.RecordHeader{ID: r.id}
+	header.VM.Format = r.format
+	var data bytes.Buffer
+	w := gzip.NewWriter(&data)
+	err := errors.Join(json.NewEncoder(w).Encode(header), w.Close())
+	if r.damaged {
+		data.Truncate(data.Len() - 1)
+	}
+	return data.Bytes(), err
+}
+
+// SetRecordDamaged damages or repairs the record at POOL/NAMESPACE, which must exist. A host that saves it also repairs it.
+func (r *Region) SetRecordDamaged(path string, damaged bool) {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	r.ceph.records[path].damaged = damaged
+}
+
+// SetRecordFormat sets the format in which the host saves and reads records. It is 0 at first.
+func (h *Host) SetRecordFormat(format int) {
+	defer h.lock()()
+	h.recordFormat = format
 }
 
 func (h *Host) halted() bool { return h.power != On }
@@ -72,6 +104,8 @@ func (h *Host) recoverVM(req *http.Request, in metalv1.Recovery) (any, *metalv1.
 		return nil, faultf(metalv1.CodeUnavailable, "this host has no key for the disk, or cannot reach the storage pool")
 	case saved == nil:
 		return nil, faultf(metalv1.CodeConflict, "the storage pool has no record of the virtual machine")
+	case saved.damaged || saved.format != h.recordFormat:
+		return nil, faultf(metalv1.CodeConflict, "this host cannot read the record")
 	case h.vms[id] != nil:
 		return nil, faultf(metalv1.CodeConflict, "virtual machine %s already exists on this host", id)
 	}

@@ -88,14 +88,17 @@ func (c *CephClient) Evict(ctx context.Context, namespace string, addresses []ne
 	return others, err
 }
 
-// StatObject simulates [ceph.Client.StatObject] for the record of a VM.
-func (c *CephClient) StatObject(ctx context.Context, namespace, _ string) error {
-	return c.run(ctx, readOSDs, func(cluster *cephCluster) error {
-		if cluster.records[c.path(namespace)] == nil {
+// GetObject simulates [ceph.Client.GetObject] for the record of a VM.
+func (c *CephClient) GetObject(ctx context.Context, namespace, _ string) (data []byte, err error) {
+	err = c.run(ctx, readOSDs, func(cluster *cephCluster) (err error) {
+		saved := cluster.records[c.path(namespace)]
+		if saved == nil {
 			return ceph.ErrNotFound
 		}
-		return nil
+		data, err = saved.encode()
+		return err
 	})
+	return data, err
 }
 
 // RemoveObject simulates [ceph.Client.RemoveObject] for the record of a VM.

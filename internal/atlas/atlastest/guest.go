@@ -215,7 +215,7 @@ func (h *Host) saveRecord(m *machine) {
 	if !launched && time.Since(m.changedAt) < saveDelay {
 		return
 	}
-	saved := &record{machine: *m, manifests: map[string]string{}}
+	saved := &record{machine: *m, manifests: map[string]string{}, format: h.recordFormat}
 	saved.restorePoints = slices.Clone(m.restorePoints)
 	for _, v := range h.heldBy(m) {
 		saved.manifests[v.ID] = v.Manifest

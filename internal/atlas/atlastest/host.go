@@ -13,6 +13,7 @@ import (
 	"net/http/httptest"
 	"net/netip"
 	"slices"
+	"strconv"
 	"strings"
 	"sync/atomic"
 	"time"
@@ -56,6 +57,7 @@ type Host struct {
 	storageFault        string
 	power               Power
 	cutFromCeph         bool
+	recordFormat        int
 	sessions            map[keyID]*session
 }
 
@@ -412,10 +414,11 @@ func (h *Host) SetSilentPeers(names ...string) {
 
 func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 	unlock := h.lock()
+	versions := map[string]string{"metald": "test", metalv1.RecordFormatKey: strconv.Itoa(h.recordFormat)}
 	report := metalv1.HostReport{
 		Capacity:        metalv1.HostCapacity{Total: h.total(), Available: h.available(nil)},
 		VirtualMachines: []metalv1.VMReport{},
-		Host:            metalv1.HostInfo{Versions: map[string]string{"metald": "test"}, Uptime: time.Since(h.startedAt).Truncate(time.Second).String()},
+		Host:            metalv1.HostInfo{Versions: versions, Uptime: time.Since(h.startedAt).Truncate(time.Second).String()},
 		Volumes:         h.volumeViews(),
 		Faults:          h.faults,
 		SilentPeers:     h.silentPeers,

@@ -5,7 +5,7 @@
 //
 //  1. Store an [atlas.Fence] with the host's addresses. From then on, what the host reports is ignored.
 //  2. Have Ceph block those addresses. The host's keys work from no others.
-//  3. For each VM, delete the host's keys and break its locks.
+//  3. For each VM, delete the host's keys and break its locks. Then check that another host can read its record.
 //  4. Record that the host's copy is stale, and assign the VM to another host, which then recovers it.
 //
 // When the host returns, it discards the stale copies, and only then are its addresses unblocked.
@@ -40,8 +40,8 @@ type Storage interface {
 	KeyHolders(pool, namespace string) (hosts []string, known bool)
 	// Watchers returns the addresses of the clients that have a disk open, and have been heard from in the last 30 seconds.
 	Watchers(ctx context.Context, pool, namespace string) ([]netip.Addr, error)
-	// HasRecord reports whether a host has saved the record of the VM with the given ID.
-	HasRecord(ctx context.Context, pool, id string) (bool, error)
+	// Record returns the record of the VM with the given ID, and whether a host has saved one.
+	Record(ctx context.Context, pool, id string) (data []byte, found bool, _ error)
 	// Block returns nil once Ceph has confirmed that it refuses all clients at an address.
 	Block(ctx context.Context, pool string, a netip.Addr) error
 	// Unblock undoes Block.
@@ -77,6 +77,7 @@ type Controller struct {
 	cfg Config
 	// started returns the time of the first reconcile, which for a replica is when it became the leader.
 	started func() time.Time
+	records recordCache
 }
 
 // New returns a controller. It does nothing until it is added to a running manager.

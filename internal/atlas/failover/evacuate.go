@@ -32,6 +32,10 @@ type candidate struct {
 	volumeIDs []string
 	// obstacle is why the VM stays where it is, or "".
 	obstacle string
+	// destination is the host that the plan has chosen.
+	destination string
+	// incompatible has the hosts that cannot read the VM's record.
+	incompatible []string
 }
 
 // evacuation is one attempt to move the VMs of a host that does not answer.
@@ -152,7 +156,7 @@ func (e *evacuation) gather(view store.Reader) error {
 }
 
 func newCandidate(view store.Reader, o Outcome) (*candidate, error) {
-	c := &candidate{vm: o.VM, obstacle: o.Obstacle}
+	c := &candidate{vm: o.VM, obstacle: o.Obstacle, destination: o.Destination}
 	if o.VM.Status.SharedDisk {
 		c.disks = []disk{{o.VM.Spec.StoragePool, metalv1.VMNamespace(atlas.MetalID(&o.VM.Metadata))}}
 	}
@@ -226,6 +230,7 @@ func (e *evacuation) proceed(ctx context.Context) error {
 	// The first VMs do not wait for the eviction of all others.
 	for batch := range slices.Chunk(movable(e.candidates), concurrency) {
 		forEach(ctx, batch, e.evict)
+		forEach(ctx, movable(batch), e.confirmRecord)
 		if err := e.reassign(ctx, movable(batch)); err != nil {
 			return err
 		}
@@ -316,11 +321,7 @@ func (e *evacuation) checkRecoverable(ctx context.Context, c *candidate) error {
 	if hasUsedDisks && len(e.addresses[boot.pool]) == 0 {
 		return errUnknownAddress(boot.pool)
 	}
-	saved, err := e.cfg.Storage.HasRecord(ctx, boot.pool, s.ID)
-	if err == nil && !saved {
-		return fmt.Errorf("the host has not saved the VM's record to storage pool %s", boot.pool)
-	}
-	return err
+	return e.checkRecord(ctx, c)
 }
 
 var errReturned = errors.New("the host has returned")
@@ -448,7 +449,7 @@ func (e *evacuation) reassignVM(tx store.Tx, region *placement.Region, c *candid
 		if err := markPending(tx, vm); err != nil {
 			return nil, err
 		}
-		destination, err := place(tx, region, vm)
+		destination, err := place(tx, region, vm, c.incompatible...)
 		if _, noFit := errors.AsType[*placement.NoFitError](err); noFit {
 			return nil, nil
 		}

@@ -118,8 +118,8 @@ func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 	return "", nil
 }
 
-// place reserves another host for vm. It returns a [*placement.NoFitError] if there is none.
-func place(r store.Reader, region *placement.Region, vm *atlas.VM) (string, error) {
+// place reserves another host for vm, but none of ruledOut. It returns a [*placement.NoFitError] if there is none.
+func place(r store.Reader, region *placement.Region, vm *atlas.VM, ruledOut ...string) (string, error) {
 	host, err := atlas.Lookup(r, atlas.Hosts, vm.Status.Host)
 	if err != nil {
 		return "", fmt.Errorf("get host %s: %w", vm.Status.Host, err)
@@ -128,5 +128,5 @@ func place(r store.Reader, region *placement.Region, vm *atlas.VM) (string, erro
 	if host != nil {
 		architecture = host.Status.Registration.Architecture
 	}
-	return region.Place(vm, architecture, "")
+	return region.PlaceAvoiding(vm, architecture, "", placement.Avoid{RuledOut: ruledOut})
 }

@@ -37,7 +37,7 @@ type Cluster interface {
 	EnsureUser(ctx context.Context, name string, access ceph.Access) (key string, _ error)
 	RemoveUser(ctx context.Context, name string) error
 
-	StatObject(ctx context.Context, namespace, name string) error
+	GetObject(ctx context.Context, namespace, name string) ([]byte, error)
 	RemoveObject(ctx context.Context, namespace, name string) error
 
 	LocalAddress() netip.Addr

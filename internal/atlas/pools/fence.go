@@ -175,15 +175,16 @@ func (c *Controller) Watchers(ctx context.Context, pool, namespace string) (addr
 	return addresses, err
 }
 
-// HasRecord implements failover.Storage.
-func (c *Controller) HasRecord(ctx context.Context, pool, id string) (bool, error) {
-	err := c.use(ctx, pool, func(s *openPool) error {
-		return s.cluster.StatObject(ctx, metalv1.VMNamespace(id), metalv1.RecordObject)
+// Record implements failover.Storage.
+func (c *Controller) Record(ctx context.Context, pool, id string) (data []byte, found bool, _ error) {
+	err := c.use(ctx, pool, func(s *openPool) (err error) {
+		data, err = s.cluster.GetObject(ctx, metalv1.VMNamespace(id), metalv1.RecordObject)
+		return err
 	})
 	if errors.Is(err, ceph.ErrNotFound) {
-		return false, nil
+		return nil, false, nil
 	}
-	return err == nil, err
+	return data, err == nil, err
 }
 
 // Block implements failover.Storage.

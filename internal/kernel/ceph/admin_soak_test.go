@@ -109,14 +109,16 @@ func (m *managed) checkObjects(host ceph.Client) {
 		m.t.Errorf("after a late write, got %q and the error %v", got, err)
 	}
 	m.must(m.admin.Block(ctx, host.LocalAddress()))
-	if err := host.StatObject(ctx, namespace, "object"); !errors.Is(err, ceph.ErrBlocked) {
+	if _, err := host.GetObject(ctx, namespace, "object"); !errors.Is(err, ceph.ErrBlocked) {
 		m.t.Errorf("a blocked host gets %v from rados", err)
 	}
 	if _, err := host.List(ctx, namespace); !errors.Is(err, ceph.ErrBlocked) {
 		m.t.Errorf("a blocked host gets %v from rbd", err)
 	}
 	m.must(errors.Join(m.admin.Unblock(ctx, host.LocalAddress()), m.admin.Unblock(ctx, netip.IPv4Unspecified())))
-	m.must(m.admin.StatObject(ctx, namespace, "object"))
+	if _, err := m.admin.GetObject(ctx, namespace, "object"); err != nil {
+		m.t.Fatal(err)
+	}
 	m.must(errors.Join(m.admin.RemoveObject(ctx, namespace, "object"), m.admin.RemoveObject(ctx, namespace, "object")))
 	if _, err := host.GetObject(ctx, namespace, "object"); !errors.Is(err, ceph.ErrNotFound) {
 		m.t.Errorf("a removed object gives %v", err)

@@ -73,12 +73,6 @@ func (c Client) GetObject(ctx context.Context, namespace, name string) ([]byte, 
 	return bytes.TrimPrefix(out, []byte("Writing to -\n")), err
 }
 
-// StatObject returns ErrNotFound if an object does not exist, and nil if it does.
-func (c Client) StatObject(ctx context.Context, namespace, name string) error {
-	_, err := c.rados(ctx, namespace, nil, "stat", name)
-	return err
-}
-
 // RemoveObject deletes an object, if it exists. It works in a full pool.
 func (c Client) RemoveObject(ctx context.Context, namespace, name string) error {
 	_, err := c.rados(ctx, namespace, nil, "rm", name, "--force-full")

@@ -12,6 +12,7 @@ import (
 	"path/filepath"
 	"runtime"
 	"slices"
+	"strconv"
 	"time"
 
 	"github.com/prometheus/client_golang/prometheus"
@@ -458,6 +459,7 @@ func listen(ctx context.Context, setting, address string) (net.Listener, error) 
 // versions returns the software versions that the host reports to Atlas.
 func versions(version string, machine qemu.Host) map[string]string {
 	v := map[string]string{"metald": version, "qemu": machine.Version, "go": runtime.Version(), "accelerator": string(machine.Accelerator)}
+	v[metalv1.RecordFormatKey] = strconv.Itoa(vm.ExportVersion)
 	if machine.Accelerator != vm.KVM && !machine.Config.AllowEmulation {
 		v["accelerator"] = "none"
 	}

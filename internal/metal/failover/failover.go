@@ -12,7 +12,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"io"
 	"log/slog"
 	"net"
 	"sync"
@@ -33,8 +32,6 @@ const (
 	statePoll = 2 * time.Second
 	// savePatience is how long saves may fail before that is a fault of the VM.
 	savePatience = 30 * time.Second
-	// maxRecordBytes has room for the largest state of each restore point.
-	maxRecordBytes = 256 << 20
 )
 
 // Pool keeps records in shared storage. See shared.Disks for the contract.
@@ -91,7 +88,9 @@ type Manager struct {
 }
 
 // record is what another host needs to recover a VM. It is saved as compressed JSON. The host that reads it does not trust it.
+// It extends [metalv1.RecordHeader].
 type record struct {
+	ID string `json:"id"`
 	// VM is a [vm.Export].
 	VM         json.RawMessage        `json:"vm"`
 	PoweredOff bool                   `json:"powered_off,omitempty"`
@@ -207,7 +206,7 @@ func (m *Manager) describe(ctx context.Context, id string) (r *vm.Record, saved 
 		if err != nil {
 			return fmt.Errorf("encode the virtual machine: %w", err)
 		}
-		saved = &record{VM: encoded, PoweredOff: vm.PowerState(r) != metalv1.State(r.Spec.Power)}
+		saved = &record{ID: id, VM: encoded, PoweredOff: vm.PowerState(r) != metalv1.State(r.Spec.Power)}
 		return nil
 	})
 	return r, saved, err
@@ -219,9 +218,9 @@ func (m *Manager) load(ctx context.Context, pool, id string) (*record, error) {
 		return nil, err
 	}
 	var saved record
-	text, err := gzip.NewReader(bytes.NewReader(data))
+	_, text, err := metalv1.OpenRecord(data, id)
 	if err == nil {
-		err = json.NewDecoder(io.LimitReader(text, maxRecordBytes)).Decode(&saved)
+		err = json.Unmarshal(text, &saved)
 	}
 	if err != nil {
 		return nil, &vm.RejectedError{Err: vm.ErrConflict, Message: fmt.Sprintf("the record in storage pool %s is damaged: %v", pool, err)}

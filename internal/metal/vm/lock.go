@@ -170,9 +170,9 @@ func SetPoweredOff(tx store.Tx, id string) error {
 	return Records.Update(tx, r)
 }
 
-// exportVersion is the version of [Export]. Increment it with any change that another version of
+// ExportVersion is the version of [Export]. Increment it with any change that another version of
 // metald could misread.
-const exportVersion = 4
+const ExportVersion = 4
 
 // Export is the part of a VM's record that moves to another host.
 type Export struct {
@@ -205,7 +205,7 @@ func (e *Export) AddVolumeManifests(v store.Reader) error {
 // ExportOf returns the part of r that moves to another host.
 func ExportOf(r *Record) Export {
 	cp := r.Status.Checkpoint
-	e := Export{Version: exportVersion, UID: r.UID, InstalledKeys: cp.InstalledKeys, Spec: r.Spec, Hardware: cp.Hardware}
+	e := Export{Version: ExportVersion, UID: r.UID, InstalledKeys: cp.InstalledKeys, Spec: r.Spec, Hardware: cp.Hardware}
 	// The slot and the lock have no meaning on another host.
 	e.Spec.Slot = 0
 	e.Spec.Lock = nil
@@ -224,9 +224,9 @@ func ParseExport(data []byte) (Export, error) {
 	if err := json.Unmarshal(data, &header); err != nil {
 		return Export{}, conflictf("cannot read the source's virtual machine: %v", err)
 	}
-	if header.Version != exportVersion {
+	if header.Version != ExportVersion {
 		return Export{}, conflictf("the source uses migration format %d, but this host supports only format %d; run the same version of metald on both hosts",
-			header.Version, exportVersion)
+			header.Version, ExportVersion)
 	}
 	var e Export
 	decoder := json.NewDecoder(bytes.NewReader(data))
