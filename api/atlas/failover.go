@@ -8,7 +8,11 @@ type FailoverStatus struct {
 	At        time.Time `json:"at" doc:"When that host had been fenced, or when another host was last chosen."`
 	Pending   bool      `json:"pending,omitempty" doc:"Set until a host has recovered the VM."`
 	Volumes   []string  `json:"volumes,omitempty" doc:"While it is pending, the volumes that are recovered with the VM."`
-	RefusedBy []string  `json:"refusedBy,omitempty" doc:"While it is pending, the hosts that have refused to recover the VM. The others are tried first."`
+	RefusedBy []string  `json:"refusedBy,omitempty" doc:"The hosts that have refused the VM or failed to start it. The others are tried first. If it is pending and its own host is listed, that host is releasing the VM."`
+
+	Starting     bool      `json:"starting,omitempty" doc:"Set from the recovery until the VM has first started, or is stopped as its spec says."`
+	FailingSince time.Time `json:"failingSince,omitzero" doc:"While it is starting, since when its host has kept failing."`
+	FailedOn     []string  `json:"failedOn,omitempty" doc:"The hosts that have recovered the VM, but could not start it. The VM leaves each of them only once."`
 }
 
 // ConditionFailedOver is present, and False, while a VM with spec.failover has to stay on a host that does not respond.

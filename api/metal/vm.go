@@ -138,6 +138,7 @@ type Observed struct {
 	RestartRequired   bool       `json:"restart_required" doc:"Whether a change to CPU, memory, devices or a mesh address is waiting for the next start."`
 	HasRun            bool       `json:"has_run,omitempty" doc:"Whether the guest may ever have run on this host, so that its disk may have data. Absent if it has not."`
 	SSHKeysPending    bool       `json:"ssh_keys_pending" doc:"Whether the guest has yet to confirm the last change to the SSH keys. Until then, replaced keys may still log in."`
+	Recovering        bool       `json:"recovering,omitempty" doc:"Whether the host has taken the VM over from a lost one, but has yet to install its saved state."`
 
 	BootFailure string           `json:"boot_failure,omitempty" doc:"Why the running guest has failed to boot, if its output shows that."`
 	Interfaces  []GuestInterface `json:"interfaces,omitempty" doc:"The addresses of the bridged interfaces, if the guest agent reports them."`

@@ -18,3 +18,9 @@ func (c *Client) RecoverVM(ctx context.Context, id string, recovery metalv1.Reco
 func (c *Client) DiscardVM(ctx context.Context, id string) (*metalv1.VM, error) {
 	return call[metalv1.VM](ctx, c, http.MethodPost, vmPath(id)+"/discard", nil)
 }
+
+// ReleaseVM is like [Client.DiscardVM] for a host that is not fenced. Once the VM is gone, another host can recover it.
+// It returns a conflict if the guest is running, or if the VM's saved record is damaged.
+func (c *Client) ReleaseVM(ctx context.Context, id string) (*metalv1.VM, error) {
+	return call[metalv1.VM](ctx, c, http.MethodPost, vmPath(id)+"/release", nil)
+}

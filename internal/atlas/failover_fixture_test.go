@@ -169,6 +169,8 @@ func (o *outage) repair(name string) {
 	host.SetPower(atlastest.On)
 	host.SetDown(false)
 	host.Intercept(nil)
+	host.FailLaunches(nil)
+	host.FailRecoveries(nil)
 }
 
 // rejoin stores a host that was removed.

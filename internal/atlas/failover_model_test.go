@@ -189,6 +189,7 @@ func (m *model) act() {
 func (m *model) disturbHost(host *atlastest.Host) {
 	name := host.Name
 	action := pick(m.chaos, "kill", "freeze", "freeze", "isolate", "cut the server from", "cut Ceph from", "lose responses of", "remove",
+		"fail launches on", "fail recoveries on", "freeze and damage the records of",
 		"repair", "repair", "repair", "repair", "repair all but", "repair all but", "repair all but")
 	switch action {
 	case "kill":
@@ -203,6 +204,13 @@ func (m *model) disturbHost(host *atlastest.Host) {
 		host.SetCutFromCeph(true)
 	case "lose responses of":
 		host.LoseResponses(3)
+	case "freeze and damage the records of":
+		m.freeze(name)
+		m.damageRecords(name)
+	case "fail launches on":
+		host.FailLaunches(diskFull)
+	case "fail recoveries on":
+		host.FailRecoveries(diskFull)
 	case "remove":
 		if !m.canRemove(host) {
 			return
@@ -220,6 +228,21 @@ func (m *model) disturbHost(host *atlastest.Host) {
 		}
 	}
 	m.did(nil, action, name)
+}
+
+// damageRecords damages the records of the VMs of which the host has a complete copy. Only that host can repair them.
+func (m *model) damageRecords(host string) {
+	if atlastest.Get(m.Region, atlas.Fences, host) != nil {
+		return // the server may already have checked them for the last time
+	}
+	for _, vm := range atlastest.List(m.Region, atlas.VMs) {
+		s := &vm.Status
+		settled := !s.StartedAt.IsZero() && s.Migration == "" && !vm.Deleting()
+		failingOver := s.Failover != nil && (s.Failover.Pending || s.Failover.Starting)
+		if s.Host == host && settled && !failingOver {
+			m.setRecordDamaged(vm.Name, true)
+		}
+	}
 }
 
 func (m *model) bringBack(host string) {

@@ -47,11 +47,13 @@ func (r *record) encode() ([]byte, error) {
 	return data.Bytes(), err
 }
 
-// SetRecordDamaged damages or repairs the record at POOL/NAMESPACE, which must exist. A host that saves it also repairs it.
+// SetRecordDamaged damages or repairs the record at POOL/NAMESPACE, if there is one. A host that saves it also repairs it.
 func (r *Region) SetRecordDamaged(path string, damaged bool) {
 	r.mu.Lock()
 	defer r.mu.Unlock()
-	r.ceph.records[path].damaged = damaged
+	if saved := r.ceph.records[path]; saved != nil {
+		saved.damaged = damaged
+	}
 }
 
 // SetRecordFormat sets the format in which the host saves and reads records. It is 0 at first.
@@ -136,6 +138,7 @@ func (h *Host) recoverVM(req *http.Request, in metalv1.Recovery) (any, *metalv1.
 	m.manifest = saved.manifest
 	m.poweredOff = saved.poweredOff
 	m.observed.HasRun = true
+	m.observed.Recovering = true
 	m.restorePoints = saved.restorePoints
 	m.tpmState = saved.tpmState
 	m.firmwareVars = saved.firmwareVars
@@ -170,7 +173,30 @@ func (h *Host) discardVM(req *http.Request, _ none) (any, *metalv1.Fault) {
 	return m.view(), nil
 }
 
+func (h *Host) releaseVM(req *http.Request, _ none) (any, *metalv1.Fault) {
+	m := h.vms[req.PathValue("id")]
+	switch {
+	case m == nil || m.lock != nil:
+		return nil, m.checkMutable()
+	case m.observed.StartedAt != nil:
+		return nil, faultf(metalv1.CodeConflict, "the virtual machine has started")
+	case m.deleting || m.observed.Recovering:
+	case !h.canConnect(m.bootKey()):
+		return nil, faultf(metalv1.CodeUnavailable, "this host cannot reach the storage pool")
+	case h.region.ceph.records[h.pathOf(m.bootKey())].damaged:
+		return nil, faultf(metalv1.CodeConflict, "the record is damaged")
+	}
+	return h.discardVM(req, none{})
+}
+
+// FailRecoveries makes the host accept VMs that fail over, but fail to install their state, until it is called with nil.
+func (h *Host) FailRecoveries(fault *metalv1.Fault) {
+	defer h.lock()()
+	h.recoveryFault = fault
+}
+
 func (h *Host) routeFailover() {
+	handle(h, "POST /v1/vms/{id}/release", http.StatusAccepted, h.releaseVM)
 	handle(h, "POST /v1/vms/{id}/recover", http.StatusAccepted, h.recoverVM)
 	handle(h, "POST /v1/vms/{id}/discard", http.StatusAccepted, h.discardVM)
 }

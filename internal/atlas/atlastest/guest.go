@@ -204,7 +204,7 @@ func (h *Host) write(s *session) {
 // saveRecord keeps the data and the record of m in Ceph current. During a migration, neither host saves the record.
 func (h *Host) saveRecord(m *machine) {
 	id, cluster := m.bootKey(), &h.region.ceph
-	isOwner := id.pool != "" && m.lock == nil && !m.deleting
+	isOwner := id.pool != "" && m.lock == nil && !m.deleting && !m.observed.Recovering
 	if !isOwner || !h.canConnect(id) || cluster.namespaces[h.pathOf(id)] == "" {
 		return
 	}

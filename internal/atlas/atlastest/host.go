@@ -51,6 +51,7 @@ type Host struct {
 	silentPeers         []string
 	balancers           []metalv1.LoadBalancer
 	unhealthy           []netip.Addr
+	recoveryFault       *metalv1.Fault
 	launchFault         *metalv1.Fault
 	keys                map[keyID]metalv1.StorageKeySpec
 	storageAddress      netip.Addr

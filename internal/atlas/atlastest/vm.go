@@ -78,6 +78,12 @@ func (h *Host) apply(m *machine) {
 		delete(h.vms, m.id)
 		return
 	}
+	if o.Recovering && h.recoveryFault != nil {
+		o.Error = h.recoveryFault
+		m.stop(metalv1.StateFailed)
+		return
+	}
+	o.Recovering = false
 	if m.restore.state == metalv1.RestoreCommitted && m.fault == nil {
 		h.replaceDisks(m)
 	}

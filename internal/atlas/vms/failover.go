@@ -4,6 +4,7 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"slices"
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -73,6 +74,9 @@ func (r *run) recover(ctx context.Context) (verdict, error) {
 		return v, err // the host has only just joined again, and must discard its copy first
 	}
 	seen, err := r.client.GetVM(ctx, r.id)
+	if slices.Contains(s.Failover.RefusedBy, s.Host) {
+		return r.release(ctx, err)
+	}
 	if metal.ErrorCode(err) == metalv1.CodeNotFound {
 		var recovery metalv1.Recovery
 		if recovery, err = r.describeRecovery(ctx); err != nil {
@@ -93,7 +97,8 @@ func (r *run) recover(ctx context.Context) (verdict, error) {
 }
 
 func finishRecovery(_ store.Tx, vm *atlas.VM) error {
-	vm.Status.Failover = &atlasv1.FailoverStatus{From: vm.Status.Failover.From, At: vm.Status.Failover.At}
+	last := vm.Status.Failover
+	vm.Status.Failover = &atlasv1.FailoverStatus{From: last.From, At: last.At, Starting: true, RefusedBy: last.RefusedBy, FailedOn: last.FailedOn}
 	return nil
 }
 
@@ -130,27 +135,39 @@ func (r *run) recoveryRefused(ctx context.Context, v verdict, refusal error) (ve
 	if r.vm.Deleting() {
 		return verdict{}, r.updateAndRequeue(ctx, finishRecovery)
 	}
-	err := r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
-		next := *vm.Status.Failover
-		next.At = time.Now().UTC()
-		next.RefusedBy = atlas.Union(next.RefusedBy, []string{vm.Status.Host})
-		err := r.placeElsewhere(tx, vm, next.RefusedBy...)
-		if _, noFit := errors.AsType[*placement.NoFitError](err); noFit {
-			next.RefusedBy = []string{vm.Status.Host} // all have been tried, so start over
-			err = r.placeElsewhere(tx, vm)
-		}
-		if err != nil {
-			return err
-		}
-		atlas.Release(vm, vm.Status.Host)
-		vm.Status.Host = vm.Status.Reservations[0].Host
-		vm.Status.Failover = &next
-		return atlas.HandOverVolumes(tx, vm)
-	})
-	if _, noFit := errors.AsType[*placement.NoFitError](err); noFit {
+	err := r.updateAndRequeue(ctx, r.assignNextHost)
+	if isNoFit(err) {
 		return waiting(paceFast, reasonHostError, "cannot fail over to %s", r.failed(refusal).message), nil
 	}
 	return verdict{}, err
+}
+
+func isNoFit(err error) bool {
+	_, noFit := errors.AsType[*placement.NoFitError](err)
+	return noFit
+}
+
+// assignNextHost gives a VM that awaits recovery to another host. Its present host must not have a copy. It returns a
+// [*placement.NoFitError] if there is no other.
+func (r *run) assignNextHost(tx store.Tx, vm *atlas.VM) error {
+	next := *vm.Status.Failover
+	next.At = time.Now().UTC()
+	next.RefusedBy = atlas.Union(next.RefusedBy, []string{vm.Status.Host})
+	err := r.placeElsewhere(tx, vm, atlas.Union(next.RefusedBy, next.FailedOn)...)
+	if isNoFit(err) {
+		next.RefusedBy = []string{vm.Status.Host} // all have been tried, so start over
+		err = r.placeElsewhere(tx, vm, next.FailedOn...)
+	}
+	if isNoFit(err) {
+		err = r.placeElsewhere(tx, vm)
+	}
+	if err != nil {
+		return err
+	}
+	atlas.Release(vm, vm.Status.Host)
+	vm.Status.Host = vm.Status.Reservations[0].Host
+	vm.Status.Failover = &next
+	return atlas.HandOverVolumes(tx, vm)
 }
 
 // keepKernel makes the server keep the files without which no other host could boot the VM.

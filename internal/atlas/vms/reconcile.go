@@ -232,7 +232,7 @@ func (r *run) step(ctx context.Context) (verdict, error) {
 	if erasing {
 		v.pace = paceFast
 	}
-	return v, err
+	return r.superviseStart(ctx, &seen.Observed, v, err)
 }
 
 // unlock ends a migration on a host that was force-removed during it and has rejoined. The migration

@@ -386,7 +386,7 @@ func TestDocumentHasEveryRoute(t *testing.T) {
 		PUT/v1/migrations/{id} GET/v1/migrations/{id} POST/v1/migrations/{id}/abort POST/v1/migrations/{id}/finish GET/v1/host GET/v1/region
 		GET/v1/vms/{id}/manifest PUT/v1/vms/{id}/manifest GET/v1/vms/{id}/log GET/v1/address-probe PUT/v1/vms/{id}/volumes PUT/v1/vms/{id}/devices GET/v1/volumes
 		GET/v1/volumes/{id} PUT/v1/volumes/{id} PATCH/v1/volumes/{id} DELETE/v1/volumes/{id} POST/v1/volumes/{id}/export POST/v1/volumes/{id}/activate
-		PUT/v1/vms/{id}/storage-pool POST/v1/vms/{id}/recover POST/v1/vms/{id}/discard
+		PUT/v1/vms/{id}/storage-pool POST/v1/vms/{id}/recover POST/v1/vms/{id}/discard POST/v1/vms/{id}/release
 		GET/v1/storage-pools/{pool}/keys PUT/v1/storage-pools/{pool}/keys/{namespace} DELETE/v1/storage-pools/{pool}/keys/{namespace}
 		PUT/v1/vms/{id}/restore-points/{restore_point} DELETE/v1/vms/{id}/restore-points/{restore_point} PUT/v1/vms/{id}/restores/{restore}
 		PUT/v1/vms/{id}/restores/{restore}/disks/{disk} POST/v1/vms/{id}/restores/{restore}/commit DELETE/v1/vms/{id}/restores/{restore}

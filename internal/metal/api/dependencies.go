@@ -56,6 +56,7 @@ type VMs interface {
 type Failover interface {
 	Recover(ctx context.Context, id string, recovery metalv1.Recovery) (*vm.Record, error)
 	Discard(ctx context.Context, id string) (*vm.Record, error)
+	Release(ctx context.Context, id string) (*vm.Record, error)
 }
 
 // Volumes manages volumes. See volume.Manager for the contract.

@@ -29,6 +29,7 @@ func View(r *vm.Record) metalv1.VM {
 	v.Network.MAC = s.MAC
 	v.ManifestSequence = s.Manifest.Sequence
 	v.Observed.SSHKeysPending = r.Status.KeysPending(s)
+	v.Observed.Recovering = s.Recovering
 	for _, p := range s.RestorePoints {
 		v.RestorePoints = append(v.RestorePoints, p.RestorePoint)
 	}

@@ -88,6 +88,9 @@ func (s *Server) registerVMs() {
 	rest.Register(s.api, accept(http.MethodPost, vmPath+"/discard", "discard-vm", "Remove the stale copy of a virtual machine",
 		"Kills the guest at once, even during a migration. Returns 404 once the copy is gone, and 409 if its boot disk is not shared."),
 		fencedChange(s.fences, s.discardVM))
+	rest.Register(s.api, accept(http.MethodPost, vmPath+"/release", "release-vm", "Remove a virtual machine so that another host can recover it",
+		"Returns 404 once the copy is gone, and 409 if the guest is running or no other host could recover it."),
+		fencedChange(s.fences, s.releaseVM))
 }
 
 func (s *Server) listVMs(ctx context.Context, in *UsageQuery) (*vmList, error) {
@@ -187,6 +190,10 @@ func (s *Server) recoverVM(ctx context.Context, in *vmInput[metalv1.Recovery]) (
 
 func (s *Server) discardVM(ctx context.Context, in *FencedVM) (*vmOutput, error) {
 	return s.accepted(s.Failover.Discard(ctx, in.ID))
+}
+
+func (s *Server) releaseVM(ctx context.Context, in *FencedVM) (*vmOutput, error) {
+	return s.accepted(s.Failover.Release(ctx, in.ID))
 }
 
 // accepted wakes the reconciler and returns 202.

@@ -79,7 +79,8 @@ func (c *Controller) closeSharedDisks(ctx context.Context, r *vm.Record) error {
 	for _, lun := range luns {
 		closeDisk := c.cfg.Shared.Close
 		willBeErased := lun == 0 && r.Deleting() && r.Spec.Lock == nil // deleting a VM is a remedy for a full pool
-		if willBeErased || r.Spec.Discarded {
+		mayWriteLate := willBeErased || r.Spec.Discarded
+		if mayWriteLate && !r.Spec.Released {
 			closeDisk = c.cfg.Shared.Discard
 		}
 		errs = append(errs, closeDisk(ctx, slot, lun))
@@ -87,12 +88,14 @@ func (c *Controller) closeSharedDisks(ctx context.Context, r *vm.Record) error {
 	return errors.Join(errs...)
 }
 
-// tearDownSharedDisks closes the shared disks of a deleted VM, and releases those that a migration has moved to another host.
+// tearDownSharedDisks closes the shared disks of a deleted VM, and releases those that pass to another host.
 func (c *Controller) tearDownSharedDisks(ctx context.Context, r *vm.Record) error {
 	if err := c.closeSharedDisks(ctx, r); err != nil {
 		return err
 	}
-	if r.Spec.Lock == nil || r.Spec.Lock.Role != metalv1.RoleSource || r.Spec.Discarded {
+	migrated := r.Spec.Lock != nil && r.Spec.Lock.Role == metalv1.RoleSource && !r.Spec.Discarded
+	released := r.Spec.Released && !r.Spec.Recovering // during a recovery, nothing has used the disks
+	if !migrated && !released {
 		return nil
 	}
 	for _, disk := range vm.SharedDisks(r) {

@@ -140,6 +140,34 @@ func TestSharedVMIsSavedBeforeItStarts(t *testing.T) {
 	r.want(r.get("a"), metalv1.StateRunning)
 }
 
+// The host is not fenced, so a late write could reach a disk that the next host is using.
+func TestReleasedCopyWaitsForItsWrites(t *testing.T) {
+	r := withSharedDisks(t)
+	r.host.PoolDown = true
+	r.transact(func(tx store.Tx) error {
+		record, err := vm.Get(tx, "a")
+		if err != nil {
+			return err
+		}
+		record.Status.StartedAt = nil // as if the guest had only just started
+		if err := vm.Records.Update(tx, record); err != nil {
+			return err
+		}
+		_, err = vm.Release(tx, "a")
+		return err
+	})
+	r.advance(vm.MaxRetryDelay)
+	if len(r.records()) == 0 || len(r.host.OpenSharedDisks()) < 2 {
+		t.Fatalf("the host has %v, and only %v are open", r.records(), r.host.OpenSharedDisks())
+	}
+	r.host.PoolDown = false
+	r.advance(vm.MaxRetryDelay)
+	r.wantOpen()
+	if len(r.records()) > 0 {
+		t.Errorf("the host still has %v", r.records())
+	}
+}
+
 func TestStaleCopyIsDiscardedDuringAnOutage(t *testing.T) {
 	r := withSharedDisks(t)
 	r.host.PoolDown = true

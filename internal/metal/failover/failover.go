@@ -297,3 +297,23 @@ func (m *Manager) Discard(ctx context.Context, id string) (r *vm.Record, _ error
 	}
 	return r, err
 }
+
+// Release starts to remove a VM that has no process, so that another host can recover it. It returns vm.ErrNotFound once
+// the VM is gone, vm.ErrConflict or vm.ErrStorageUnavailable.
+func (m *Manager) Release(ctx context.Context, id string) (*vm.Record, error) {
+	r, err := vm.Load(ctx, m.Store, id)
+	if err != nil {
+		return nil, err
+	}
+	hasCompleteCopy := r.Spec.StoragePool != "" && !r.Spec.Recovering && !r.Deleting()
+	if hasCompleteCopy { // which must not be the only usable one
+		if _, err := m.load(ctx, r.Spec.StoragePool, id); err != nil {
+			return nil, err
+		}
+	}
+	err = m.Store.Update(headroom.Allow(ctx), func(tx store.Tx) (err error) { // a full disk may be why the VM leaves
+		r, err = vm.Release(tx, id)
+		return err
+	})
+	return r, err
+}

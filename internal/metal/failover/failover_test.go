@@ -356,6 +356,36 @@ func TestDiscard(t *testing.T) {
 	})
 }
 
+func TestRelease(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		h := newHost(t, &pool{})
+		h.runVM()
+		h.edit(func(r *vm.Record) { r.Status.StartedAt = new(time.Now()) })
+		if _, err := h.Release(t.Context(), "a"); !errors.Is(err, vm.ErrConflict) {
+			t.Fatalf("releasing a running VM gives %v", err)
+		}
+		h.edit(func(r *vm.Record) { r.Status.StartedAt = nil })
+		var intact []byte
+		h.after(func() { intact, h.pool.record = h.pool.record, []byte("damaged") }, 0)
+		if _, err := h.Release(t.Context(), "a"); !errors.Is(err, vm.ErrConflict) {
+			t.Fatalf("releasing the only usable copy gives %v", err)
+		}
+		h.after(func() { h.pool.record = intact }, 0)
+		for range 2 {
+			_, err := h.Release(t.Context(), "a")
+			h.must(err)
+		}
+		if r := h.get(); !r.Deleting() || !r.Spec.Released {
+			t.Fatalf("the VM has become %+v", r)
+		}
+		_, err := h.Discard(t.Context(), "a")
+		h.must(err)
+		if h.get().Spec.Released {
+			t.Error("the teardown on a fenced host would wait for the pool")
+		}
+	})
+}
+
 func TestSlotDoesNotInheritIsolation(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		h := newHost(t, &pool{})

@@ -43,6 +43,7 @@ func Recover(tx store.Tx, total metalv1.Capacity, id string, e Export, poweredOf
 	s.Failovers++
 	s.Recovering = true
 	s.Discarded = false
+	s.Released = false
 	s.DiskMove = DiskMove{}
 	if !poweredOff {
 		s.Power = metalv1.PowerStopped
@@ -107,14 +108,39 @@ func Discard(tx store.Tx, id string) (*Record, error) {
 	if r.Spec.StoragePool == "" {
 		return nil, conflictf("the boot disk is on this host, so this may be the only copy; delete the virtual machine instead")
 	}
-	if !r.Spec.Discarded {
+	if !r.Spec.Discarded || r.Spec.Released {
 		r.Spec.Discarded = true
+		r.Spec.Released = false
 		err = Records.Update(tx, r)
 	}
 	if r.Spec.Lock == nil && !r.Deleting() {
 		err = errors.Join(err, deleteRecord(tx, id))
 	}
 	return r, err
+}
+
+// Release starts the teardown of a VM that another host is to recover. It returns ErrNotFound, or ErrConflict if the VM
+// has a process, is being migrated, or has its boot disk on this host.
+func Release(tx store.Tx, id string) (*Record, error) {
+	r, err := Get(tx, id)
+	if err != nil || r.Deleting() {
+		return r, err
+	}
+	if err := checkUnlocked(r); err != nil {
+		return nil, err
+	}
+	switch {
+	case r.Spec.StoragePool == "":
+		return nil, conflictf("the boot disk is on this host, so no other host could recover the virtual machine")
+	case r.Status.StartedAt != nil:
+		return nil, conflictf("the virtual machine has started; migrate it instead")
+	}
+	r.Spec.Discarded = true
+	r.Spec.Released = true
+	if err := Records.Update(tx, r); err != nil {
+		return nil, fmt.Errorf("store VM %s: %w", id, err)
+	}
+	return r, deleteRecord(tx, id)
 }
 
 func deleteRecord(tx store.Tx, id string) error {

@@ -73,6 +73,8 @@ type Desired struct {
 	Recovering bool `json:"recovering,omitempty"`
 	// Discarded is set if this is a stale copy. It never runs again, and its teardown does not use shared storage.
 	Discarded bool `json:"discarded,omitempty"`
+	// Released is set along with Discarded if the host is not fenced. The teardown then does close the shared disks properly.
+	Released bool `json:"released,omitempty"`
 	// Lock is set while the VM is being migrated.
 	Lock *Lock `json:"lock,omitempty"`
 	// Manifest is not part of the spec, so a change to it does not start a new generation.
