@@ -43,7 +43,7 @@ type VolumeStatus struct {
 	FormerStoragePool string `json:"formerStoragePool,omitempty" doc:"A shared pool that the volume has left, until the copy there is erased."`
 
 	Recovering  bool        `json:"recovering,omitempty" doc:"Set while its host takes over the shared volume from one that was lost."`
-	FailedMove  *FailedMove `json:"failedMove,omitempty" doc:"The last move, if the server gave it up."`
+	FailedMove  *FailedMove `json:"failedMove,omitempty" doc:"The last move, if the server abandoned it."`
 	StrayCopies []string    `json:"strayCopies,omitempty" doc:"The hosts that have a copy which the server does not use. Each has a difference."`
 }
 

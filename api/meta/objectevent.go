@@ -16,7 +16,7 @@ const (
 type ObjectEvent struct {
 	InvolvedObject InvolvedObject `json:"involvedObject" doc:"The object that the event is about."`
 	Type           string         `json:"type" enum:"Normal,Warning" doc:"Warning if the object was failing or at risk."`
-	Reason         string         `json:"reason" doc:"Created, Changed, Scheduled, Moved, Deleted, or the reason of the object's new health."`
+	Reason         string         `json:"reason" doc:"Created, Changed, Scheduled, Moved, FailedOver, Deleted, or the reason of the object's new health."`
 	Message        string         `json:"message" doc:"What happened."`
 	Count          int            `json:"count" doc:"How often it happened."`
 	FirstTimestamp time.Time      `json:"firstTimestamp" doc:"When it first happened."`

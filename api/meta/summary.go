@@ -40,6 +40,8 @@ type Summary struct {
 	UpdatedAt time.Time `json:"updatedAt" doc:"When the object last changed."`
 	Cells     []string  `json:"cells,omitempty" doc:"In a table, the unformatted value of each column. A column whose format is 'length' holds the value's size in bytes instead."`
 
+	// FailedOverAt is when a failover last chose the host of a virtual machine.
+	FailedOverAt time.Time `json:"-"`
 	// Keywords are further words by which the server's search finds the object.
 	Keywords []string `json:"-"`
 	// Auxiliary marks what users do not regard as an object of its kind. The server never counts it, and

@@ -251,6 +251,9 @@ func releaseRemoved(tx store.Tx, vm *atlas.VM) error {
 
 func summarize(vm *atlasv1.VirtualMachine, s *meta.Summary) {
 	s.Host = vm.Status.Host
+	if vm.Status.Failover != nil {
+		s.FailedOverAt = vm.Status.Failover.At
+	}
 	atlas.SummarizeProgress(vm.Status.Progress, s)
 	if vm.Spec.StreamNode {
 		s.Node = s.Name

@@ -115,7 +115,7 @@ func (r *run) discardAbandonedRestore(ctx context.Context, seen *metalv1.VM) err
 	return nil
 }
 
-// confirmRestore handles a restore that the host has completed although the server gave it up, as it does if
+// confirmRestore handles a restore that the host has completed although the server abandoned it, as it does if
 // the host is removed after the commit.
 func (r *run) confirmRestore(ctx context.Context, seen *metalv1.VM, set *volumes.Set) error {
 	completed := seen.Restore != nil && seen.Restore.State == metalv1.RestoreCompleted && seen.Restore.ID == r.vm.Status.LastRestoreID

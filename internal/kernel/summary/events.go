@@ -100,6 +100,8 @@ func notesOf(before, after *state) (notes []note) {
 	case after.Host == "" || after.Host == before.Host:
 	case before.Host == "":
 		notes = append(notes, note{meta.EventNormal, "Scheduled", "placed on host " + after.Host})
+	case after.FailedOverAt.After(before.FailedOverAt):
+		notes = append(notes, note{meta.EventWarning, "FailedOver", "failed over from host " + before.Host + " to " + after.Host})
 	default:
 		notes = append(notes, note{meta.EventNormal, "Moved", "moved from host " + before.Host + " to " + after.Host})
 	}

@@ -5,6 +5,7 @@ import (
 	"slices"
 	"strings"
 	"testing"
+	"time"
 
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -23,6 +24,9 @@ func TestNotesOf(t *testing.T) {
 		}
 		return s
 	}
+	on := func(host string, failedOverAt int64) *state {
+		return &state{Summary: meta.Summary{Host: host, FailedOverAt: time.Unix(failedOverAt, 0)}}
+	}
 	ready := health(meta.HealthHealthy, "in_sync", "")
 	failing := health(meta.HealthFailing, "Down", "h1 is silent for 50s")
 	for name, c := range map[string]struct {
@@ -38,6 +42,8 @@ func TestNotesOf(t *testing.T) {
 		"recovery":      {failing, ready, "[{Normal InSync health is now healthy}]"},
 		"created":       {nil, ready, "[{Normal Created the object was created}]"},
 		"deleted":       {failing, nil, "[{Normal Deleted the object was deleted}]"},
+		"moved":         {on("h1", 1), on("h2", 1), "[{Normal Moved moved from host h1 to h2}]"},
+		"failed over":   {on("h1", 1), on("h2", 2), "[{Warning FailedOver failed over from host h1 to h2}]"},
 		"short value":   {spec(1, 1), spec(2, 2), "[{Normal Changed spec.a set to 2}]"},
 		"long value":    {spec(1, strings.Repeat("a", 99)), spec(2, strings.Repeat("b", 99)), "[{Normal Changed spec.a changed}]"},
 		"cleared":       {spec(1, true), spec(2, nil), "[{Normal Changed spec.a cleared}]"},
