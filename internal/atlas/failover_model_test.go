@@ -209,8 +209,10 @@ func (m *model) disturbHost(host *atlastest.Host) {
 		m.damageRecords(name)
 	case "fail launches on":
 		host.FailLaunches(diskFull)
+		m.loseNeighborOf(name)
 	case "fail recoveries on":
 		host.FailRecoveries(diskFull)
+		m.loseNeighborOf(name)
 	case "remove":
 		if !m.canRemove(host) {
 			return
@@ -228,6 +230,16 @@ func (m *model) disturbHost(host *atlastest.Host) {
 		}
 	}
 	m.did(nil, action, name)
+}
+
+// loseNeighborOf kills another host and repairs the third. It returns about when a VM that has failed over to host leaves it again.
+func (m *model) loseNeighborOf(host string) {
+	others := slices.DeleteFunc(slices.Clone(hostNames), func(name string) bool { return name == host })
+	lost := m.rand.IntN(len(others))
+	m.bringBack(others[1-lost])
+	m.kill(others[lost])
+	m.did(nil, "kill", others[lost], "and repair", others[1-lost])
+	<-time.After(95 * time.Second)
 }
 
 // damageRecords damages the records of the VMs of which the host has a complete copy. Only that host can repair them.
