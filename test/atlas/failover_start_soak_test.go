@@ -47,9 +47,8 @@ func TestFailoverObstacles(t *testing.T) {
 		before := s.vm("a")
 		namespace := metalv1.VMNamespace(before.ID)
 		s.powerOff(before.Host)
-		damaged := filepath.Join(s.dir, "damaged")
-		s.must(os.WriteFile(damaged, []byte("damaged"), 0o600))
-		s.ceph("rados", "--pool %s --namespace %s put %s %s", cluster.Pool, namespace, metalv1.RecordObject, damaged)
+		const laterVersion = 1000
+		s.ceph("rados", "--pool %s --namespace %s setomapval %s %020d damaged", cluster.Pool, namespace, metalv1.RecordObject, laterVersion)
 		wait.Within(s, 3*time.Minute, "the VM says why it stays", func() (*meta.Condition, bool) {
 			c := meta.FindCondition(s.vm("a").Conditions, atlasv1.ConditionFailedOver)
 			return c, c != nil && strings.Contains(c.Message, "is damaged")

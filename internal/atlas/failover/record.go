@@ -55,7 +55,7 @@ func (c *recordCache) inspect(pool, id string, data []byte, found bool) inspecti
 	if !found {
 		result.defect = fmt.Errorf("the host has not saved the VM's record to storage pool %s", pool)
 	} else if err != nil {
-		result.defect = fmt.Errorf("the VM's record in storage pool %s is damaged (%.200v), so only its own host can start it; its disks are not affected", pool, err)
+		result.defect = fmt.Errorf("the VM's record in storage pool %s is damaged (%.200w), so only its own host can start it; its disks are not affected", pool, err)
 	}
 	if c.recent == nil {
 		c.recent = map[string]inspection{}

@@ -40,7 +40,7 @@ func nextVersion(versions []string, now time.Time) string {
 	return fmt.Sprintf("%020d.%020d", sequence+1, now.UnixNano())
 }
 
-// PutObject atomically creates or replaces a RADOS object. A call that has failed cannot undo a later one.
+// PutObject atomically creates or replaces a RADOS object. A call that has failed may take effect, but cannot undo a later one.
 func (c Client) PutObject(ctx context.Context, namespace, name string, data []byte) error {
 	if len(data) > MaxObjectBytes {
 		return fmt.Errorf("object %s has %d bytes, but the limit is %d", name, len(data), MaxObjectBytes)
@@ -54,7 +54,7 @@ func (c Client) PutObject(ctx context.Context, namespace, name string, data []by
 	}
 	for _, version := range older {
 		if _, err := c.rados(ctx, namespace, nil, "rmomapkey", name, version); err != nil {
-			break // the next call removes the rest
+			return fmt.Errorf("remove an older version: %w", err)
 		}
 	}
 	return nil

@@ -32,6 +32,8 @@ const (
 	statePoll = 2 * time.Second
 	// savePatience is how long saves may fail before that is a fault of the VM.
 	savePatience = 30 * time.Second
+	// refreshInterval is how often an unchanged record is saved again, in case it has been damaged or deleted.
+	refreshInterval = 6 * time.Hour
 )
 
 // Pool keeps records in shared storage. See shared.Disks for the contract.
@@ -103,7 +105,7 @@ type record struct {
 func (m *Manager) Saver() reconcile.Controller {
 	return reconcile.Controller{
 		Name: "failover-record", Sources: []reconcile.Source{{Query: store.Query{Kind: vm.Records.Kind.Name}}},
-		Reconciler: reconcile.Func(m.keepSaved), Workers: 4, BackoffMax: 10 * time.Second,
+		Reconciler: reconcile.Func(m.keepSaved), Workers: 4, Resync: time.Hour, BackoffMax: 10 * time.Second,
 	}
 }
 
@@ -167,7 +169,8 @@ func (m *Manager) save(ctx context.Context, id string) (*vm.Record, error) {
 
 // write adds the state of r to its record, and saves that if it has changed. The caller holds m.saving.
 func (m *Manager) write(ctx context.Context, r *vm.Record, saved *record) (err error) {
-	digest := sha256.Sum256(fmt.Appendf(nil, "%s %t %s", saved.VM, saved.PoweredOff, m.Files.LiveStateVersion(r.Name)))
+	period := time.Now().Truncate(refreshInterval).Unix()
+	digest := sha256.Sum256(fmt.Appendf(nil, "%s %t %s %d", saved.VM, saved.PoweredOff, m.Files.LiveStateVersion(r.Name), period))
 	if last, _ := m.saved.Load(r.Name); last == digest {
 		return nil
 	}

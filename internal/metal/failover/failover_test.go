@@ -327,12 +327,14 @@ func TestRecordIsSavedOnlyWhenNecessary(t *testing.T) {
 			t.Errorf("the fault is %v during the outage, and %v after it", during, after)
 		}
 		wantSaves(2, "after an outage")
+		h.after(func() {}, 7*time.Hour)
+		wantSaves(3, "hours later")
 
 		h.edit(func(r *vm.Record) {
 			r.Spec.Lock = &vm.Lock{}
 			r.Spec.Hostname = "migrating"
 		})
-		wantSaves(2, "during a migration")
+		wantSaves(3, "during a migration")
 	})
 }
 
