@@ -1,5 +1,5 @@
-// Package cluster runs a throwaway Ceph cluster as child processes, for the sandbox and for tests. It has one
-// monitor and one manager, and is not meant for data that matters.
+// Package cluster runs a throwaway Ceph cluster as child processes, for the sandbox and for tests. It is not
+// meant for data that matters.
 //
 // The cluster's directory contains:
 //
@@ -54,6 +54,15 @@ type Options struct {
 	// Persistent selects BlueStore, whose data survives a restart of an OSD or of the whole cluster.
 	// Otherwise the data is in memory, which starts faster, and every [Start] creates a new cluster.
 	Persistent bool
+	// Machines, if set, replaces Address and OSDs. Each gets a monitor and an OSD, and the first also the manager.
+	// Prefix then precedes only the administrator's commands.
+	Machines []Machine
+}
+
+// Machine is a place where daemons run. Its fields are like those of [Options].
+type Machine struct {
+	Address netip.Addr
+	Prefix  []string
 }
 
 // Cluster is a running Ceph cluster. Its methods are safe for concurrent use.
@@ -91,8 +100,12 @@ func Start(ctx context.Context, o Options) (*Cluster, error) {
 		return nil, fmt.Errorf("locate the directory of the Ceph cluster: %w", err)
 	}
 	o.Dir = dir
-	o.Address = cmp.Or(o.Address, netip.AddrFrom4([4]byte{127, 0, 0, 1}))
-	o.OSDs = cmp.Or(o.OSDs, 1)
+	if len(o.Machines) == 0 {
+		o.Machines = []Machine{{Address: cmp.Or(o.Address, netip.AddrFrom4([4]byte{127, 0, 0, 1})), Prefix: o.Prefix}}
+		o.OSDs = cmp.Or(o.OSDs, 1)
+	} else {
+		o.OSDs = len(o.Machines)
+	}
 	o.SizeMiB = cmp.Or(o.SizeMiB, 8<<10)
 
 	ctx, cancel := context.WithTimeout(ctx, startTimeout)
@@ -108,15 +121,15 @@ func Start(ctx context.Context, o Options) (*Cluster, error) {
 }
 
 func (c *Cluster) start(ctx context.Context) error {
-	monitor, err := os.ReadFile(c.path(createdFile))
+	monitors, err := os.ReadFile(c.path(createdFile))
 	switch {
 	case errors.Is(err, fs.ErrNotExist):
 		err = c.create(ctx)
 	case err == nil:
-		c.client.Monitors = []string{string(monitor)}
+		c.client.Monitors = strings.Fields(string(monitors))
 		err = c.Restart()
 	default:
-		err = fmt.Errorf("read the monitor's address: %w", err)
+		err = fmt.Errorf("read the addresses of the monitors: %w", err)
 	}
 	if err != nil {
 		return err
@@ -154,7 +167,7 @@ func (c *Cluster) RBD(ctx context.Context, args ...string) (string, error) {
 }
 
 func (c *Cluster) run(ctx context.Context, program string, args ...string) (string, error) {
-	cmd := c.command(ctx, program, args...)
+	cmd := c.command(ctx, c.options.Prefix, program, args...)
 	var stdout, stderr bytes.Buffer
 	cmd.Stdout = &stdout
 	cmd.Stderr = &stderr
@@ -170,8 +183,8 @@ func (c *Cluster) run(ctx context.Context, program string, args ...string) (stri
 
 // command returns a command that ignores the machine's Ceph configuration. It runs in the cluster's directory,
 // so that no path needs quoting in ceph.conf.
-func (c *Cluster) command(ctx context.Context, program string, args ...string) *exec.Cmd {
-	line := slices.Concat(c.options.Prefix, []string{program}, args)
+func (c *Cluster) command(ctx context.Context, prefix []string, program string, args ...string) *exec.Cmd {
+	line := slices.Concat(prefix, []string{program}, args)
 	cmd := exec.CommandContext(ctx, line[0], line[1:]...)
 	cmd.Dir = c.options.Dir
 	cmd.Env = []string{"PATH=" + os.Getenv("PATH"), "LC_ALL=C", "CEPH_CONF=" + ConfigFile}

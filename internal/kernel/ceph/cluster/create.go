@@ -8,6 +8,7 @@ import (
 	"os"
 	"slices"
 	"strconv"
+	"strings"
 
 	"github.com/google/uuid"
 
@@ -18,7 +19,7 @@ import (
 const (
 	stateDir = "state"
 	keyring  = stateDir + "/keyring"
-	// createdFile holds the monitor's address. It exists once a persistent cluster is complete.
+	// createdFile holds the addresses of the monitors. It exists once a persistent cluster is complete.
 	createdFile = stateDir + "/created"
 
 	defaultMonitorPort = 3300
@@ -37,7 +38,7 @@ auth_allow_insecure_global_id_reclaim = false
 osd_crush_chooseleaf_type = 0
 osd_pool_default_size = %[5]d
 osd_pool_default_pg_autoscale_mode = off
-osd_pool_default_read_lease_ratio = %[10]g
+osd_pool_default_read_lease_ratio = %[9]g
 mon_warn_on_pool_no_redundancy = false
 mgr_stats_period = 1
 mgr_tick_period = 1
@@ -57,18 +58,15 @@ mon_osd_min_down_reporters = 1
 paxos_propose_interval = 0.05
 
 [mgr]
-public_addr = %[7]s
 mgr_data = ` + stateDir + `/$name
 # The manager reports capacity without its Python modules, which need much more memory.
 mgr_module_path = ` + stateDir + `/$name
 
 [osd]
-public_addr = %[7]s
-cluster_addr = %[7]s
 osd_data = ` + stateDir + `/$name
-osd_objectstore = %[8]s
-memstore_device_bytes = %[9]d
-bluestore_block_size = %[9]d
+osd_objectstore = %[7]s
+memstore_device_bytes = %[8]d
+bluestore_block_size = %[8]d
 bluestore_cache_autotune = false
 bluestore_cache_size = 64M
 `
@@ -87,12 +85,14 @@ func (c *Cluster) create(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	monitor, err := monitorAddress(ctx, c.options.Address)
-	if err != nil {
-		return err
+	for _, machine := range c.options.Machines {
+		monitor, err := monitorAddress(ctx, machine.Address)
+		if err != nil {
+			return err
+		}
+		c.client.Monitors = append(c.client.Monitors, monitor.String())
 	}
-	c.client.Monitors = []string{monitor.String()}
-	if err := os.WriteFile(c.path(ConfigFile), config(c.options, monitor, adminKey), 0o600); err != nil {
+	if err := os.WriteFile(c.path(ConfigFile), c.config(adminKey), 0o600); err != nil {
 		return fmt.Errorf("write the configuration: %w", err)
 	}
 	if err := c.createDaemons(ctx); err != nil {
@@ -111,8 +111,8 @@ func (c *Cluster) create(ctx context.Context) error {
 	if !c.options.Persistent {
 		return nil
 	}
-	if err := atomicfile.Write(c.path(createdFile), []byte(monitor.String()), 0o600); err != nil {
-		return fmt.Errorf("record the monitor's address: %w", err)
+	if err := atomicfile.Write(c.path(createdFile), []byte(strings.Join(c.client.Monitors, " ")), 0o600); err != nil {
+		return fmt.Errorf("record the addresses of the monitors: %w", err)
 	}
 	return nil
 }
@@ -136,11 +136,14 @@ func (c *Cluster) createKeys(ctx context.Context) (string, error) {
 }
 
 func (c *Cluster) createDaemons(ctx context.Context) error {
-	if _, err := c.run(ctx, Monitor.program(), Monitor.args("--mkfs")...); err != nil {
-		return err
-	}
-	if err := c.Restart(Monitor); err != nil {
-		return err
+	for machine := range c.options.Machines {
+		monitor := monitorOn(machine)
+		if _, err := c.run(ctx, monitor.program(), monitor.args("--mkfs")...); err != nil {
+			return err
+		}
+		if err := c.Restart(monitor); err != nil {
+			return err
+		}
 	}
 	for id := range c.options.OSDs {
 		osd := OSD(id)
@@ -155,7 +158,8 @@ func (c *Cluster) createDaemons(ctx context.Context) error {
 	return c.Restart()
 }
 
-func config(o Options, monitor netip.AddrPort, adminKey string) []byte {
+func (c *Cluster) config(adminKey string) []byte {
+	o := c.options
 	store := "memstore"
 	if o.Persistent {
 		store = "bluestore"
@@ -166,8 +170,18 @@ func config(o Options, monitor netip.AddrPort, adminKey string) []byte {
 	if o.OSDs == 1 {
 		leaseRatio = 100_000
 	}
-	return fmt.Appendf(nil, configTemplate,
-		uuid.NewString(), monitor, o.Address.Is4(), o.Address.Is6(), min(o.OSDs, 3), adminKey, o.Address, store, o.SizeMiB<<20, leaseRatio)
+	first := o.Machines[0].Address
+	config := fmt.Appendf(nil, configTemplate,
+		uuid.NewString(), strings.Join(c.client.Monitors, ",v2:"), first.Is4(), first.Is6(), min(o.OSDs, 3), adminKey, store, o.SizeMiB<<20, leaseRatio)
+	for _, daemon := range c.Daemons() {
+		machine := c.machineOf(daemon)
+		if daemon == monitorOn(machine) {
+			config = fmt.Appendf(config, "\n[%s]\npublic_addr = v2:%s\n", daemon, c.client.Monitors[machine])
+		} else {
+			config = fmt.Appendf(config, "\n[%s]\npublic_addr = %[2]s\ncluster_addr = %[2]s\n", daemon, o.Machines[machine].Address)
+		}
+	}
+	return config
 }
 
 // monitorAddress chooses the monitor's port. The other daemons find free ports themselves.

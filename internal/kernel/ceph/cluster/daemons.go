@@ -18,7 +18,7 @@ import (
 // all of them if it gets none.
 type Daemon string
 
-// The daemons other than OSDs.
+// The first monitor, and the only manager.
 const (
 	Monitor Daemon = "mon.a"
 	Manager Daemon = "mgr.a"
@@ -26,6 +26,8 @@ const (
 
 // OSD returns the name of an OSD. They are numbered from 0.
 func OSD(id int) Daemon { return Daemon("osd." + strconv.Itoa(id)) }
+
+func monitorOn(machine int) Daemon { return Daemon("mon." + string(rune('a'+machine))) }
 
 func (d Daemon) program() string {
 	kind, _, _ := strings.Cut(string(d), ".")
@@ -37,12 +39,30 @@ func (d Daemon) args(more ...string) []string {
 }
 
 // Daemons returns the names of all daemons.
-func (c *Cluster) Daemons() []Daemon {
-	daemons := []Daemon{Monitor, Manager}
+func (c *Cluster) Daemons() (daemons []Daemon) {
+	for machine := range c.options.Machines {
+		daemons = append(daemons, monitorOn(machine))
+	}
+	daemons = append(daemons, Manager)
 	for id := range c.options.OSDs {
 		daemons = append(daemons, OSD(id))
 	}
 	return daemons
+}
+
+// DaemonsOn returns the names of the daemons on one of [Options.Machines].
+func (c *Cluster) DaemonsOn(machine int) []Daemon {
+	return slices.DeleteFunc(c.Daemons(), func(d Daemon) bool { return c.machineOf(d) != machine })
+}
+
+// machineOf returns an index into [Options.Machines].
+func (c *Cluster) machineOf(daemon Daemon) int {
+	for machine := range c.options.Machines {
+		if daemon == monitorOn(machine) || daemon == OSD(machine) {
+			return machine
+		}
+	}
+	return 0
 }
 
 func (c *Cluster) orAll(daemons []Daemon) []Daemon {
@@ -72,7 +92,7 @@ func (c *Cluster) Stop() {
 	defer overdue.Stop()
 	c.Kill(Manager) // It has no data, and does not exit promptly on SIGTERM.
 	c.Resume()
-	// The monitor is last, because the others report to it as they exit.
+	// The monitors are last, because the others report to them as they exit.
 	for _, daemon := range slices.Backward(c.Daemons()) {
 		for _, p := range c.signal(syscall.SIGTERM, []Daemon{daemon}) {
 			_ = p.wait()
@@ -116,7 +136,8 @@ func (c *Cluster) startDaemon(daemon Daemon) error {
 	}
 	defer log.Close()
 	pidFile := c.path(string(daemon) + ".pid")
-	cmd := c.command(context.Background(), daemon.program(), daemon.args("--foreground")...)
+	machine := c.options.Machines[c.machineOf(daemon)]
+	cmd := c.command(context.Background(), machine.Prefix, daemon.program(), daemon.args("--foreground")...)
 	cmd.Stdout = log
 	cmd.Stderr = log
 	p, err := spawn(cmd, func(err error) {
