@@ -53,6 +53,8 @@ type StorageKeyList struct {
 	Keys    []StorageKey `json:"keys" doc:"The keys, sorted by namespace."`
 	Address netip.Addr   `json:"address,omitzero" doc:"The address from which the host connects to the monitor in the request. Absent if it has no route."`
 	Fault   string       `json:"fault,omitempty" doc:"Why the host cannot use shared storage, such as a program that is not installed."`
+
+	OpenFrom []netip.Addr `json:"open_from,omitempty" doc:"The addresses from which the host has disks of the pool open. After a change of routes, a disk keeps its address until the host has switched it to a new key."`
 }
 
 // StoragePoolUpdate is the request that moves a VM's boot disk.

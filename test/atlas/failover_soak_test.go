@@ -33,6 +33,7 @@ func TestFailover(t *testing.T) {
 	lanes.Go(func() {
 		t.Run("server", testServerFaultsDuringFailover)
 		t.Run("three OSDs", testFailoverWithoutAnOSD)
+		t.Run("former address", testFormerAddress)
 	})
 	lanes.Go(func() {
 		t.Run("stale copies", testStaleCopies)

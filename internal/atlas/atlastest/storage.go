@@ -202,6 +202,11 @@ func (h *Host) routeStorageKeys() {
 				})
 			}
 		}
+		for id, s := range h.sessions {
+			if id.pool == req.PathValue("pool") && !slices.Contains(list.OpenFrom, s.address) {
+				list.OpenFrom = append(list.OpenFrom, s.address)
+			}
+		}
 		slices.SortFunc(list.Keys, func(a, b metalv1.StorageKey) int { return cmp.Compare(a.Namespace, b.Namespace) })
 		return list, nil
 	})

@@ -143,7 +143,8 @@ func (r *keyRun) reconcile(ctx context.Context) (reconcile.Result, error) {
 	plan := planKeys(facts)
 	err = r.carryOut(ctx, facts, plan)
 	r.setDenied(errors.Is(err, ceph.ErrDenied))
-	if err == nil && facts.has.Address.IsValid() {
+	usesOneAddress := facts.has.Address.IsValid() && !slices.ContainsFunc(facts.has.OpenFrom, facts.isFormerAddressInUse)
+	if err == nil && usesOneAddress {
 		err = r.forgetFormerAddresses(ctx)
 	}
 	if err != nil {

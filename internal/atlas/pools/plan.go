@@ -67,7 +67,7 @@ type keyPlan struct {
 	grant, drop []string
 	// revoke has the users that the host then no longer has.
 	revoke []string
-	// lingering is set if the host uses a key that the database does not give it.
+	// lingering is set if the host uses a key that the database does not give it, or one for a former address.
 	lingering bool
 }
 
@@ -106,11 +106,23 @@ func planKeys(f *keyFacts) (plan keyPlan) {
 		// come here with this host.
 		inherited := slices.Contains(plan.grant, u.Namespace) && f.isGenuine(keys[u.Namespace]) && keys[u.Namespace].User == u.Name
 		own := h.host == f.host && h.installation == f.installation && h.storagePool == f.storagePool
-		if (own || inherited) && kept[u.Namespace] != u.Name {
+		successor, hasDisk := kept[u.Namespace]
+		obsolete := (own || inherited) && successor != u.Name
+		switch {
+		case !obsolete:
+		case own && hasDisk && f.isFormerAddressInUse(u.From):
+			// Clients outlive their user, and a fence covers only the addresses of users.
+			plan.lingering = true
+		default:
 			plan.revoke = append(plan.revoke, u.Name)
 		}
 	}
 	return plan
+}
+
+// isFormerAddressInUse reports whether the host has a disk open from a, although its routes now choose another address.
+func (f *keyFacts) isFormerAddressInUse(a netip.Addr) bool {
+	return a != f.has.Address && slices.Contains(f.has.OpenFrom, a)
 }
 
 // isElsewhere reports whether key is for a disk in another RADOS pool, as it is if the storage pool was created again

@@ -5,7 +5,10 @@ import (
 	"context"
 	"errors"
 	"fmt"
+	"net/netip"
+	"os"
 	"os/exec"
+	"path/filepath"
 	"slices"
 	"strings"
 
@@ -128,8 +131,12 @@ func (d *Disks) ListKeys(ctx context.Context, pool, monitor string) (*metalv1.St
 	if err := d.checkHost(ctx); err != nil {
 		list.Fault = err.Error()
 	}
+	var err error
+	if list.OpenFrom, err = d.openFrom(pool); err != nil {
+		return nil, err
+	}
 	prefix := keyName(pool, "")
-	err := d.Store.View(ctx, func(v store.Reader) error {
+	err = d.Store.View(ctx, func(v store.Reader) error {
 		records, _, err := KeyRecords.List(v, store.Query{Prefix: prefix})
 		if err != nil {
 			return fmt.Errorf("list keys: %w", err)
@@ -147,6 +154,25 @@ func (d *Disks) ListKeys(ctx context.Context, pool, monitor string) (*metalv1.St
 		return nil
 	})
 	return list, err
+}
+
+// openFrom returns the addresses from which disks of a pool are open. It includes those of daemons that have died,
+// whose writes may still arrive.
+func (d *Disks) openFrom(pool string) (addresses []netip.Addr, _ error) {
+	entries, err := os.ReadDir(d.root())
+	if err != nil && !errors.Is(err, os.ErrNotExist) {
+		return nil, fmt.Errorf("list the open shared disks: %w", err)
+	}
+	for _, e := range entries {
+		state, err := readState(filepath.Join(d.root(), e.Name()))
+		if err != nil {
+			return nil, err
+		}
+		if state.Pool == pool && state.Address.IsValid() && !slices.Contains(addresses, state.Address) {
+			addresses = append(addresses, state.Address)
+		}
+	}
+	return addresses, nil
 }
 
 // checkHost is like [CheckHost], but remembers a success.

@@ -1,7 +1,12 @@
 package shared
 
 import (
+	"encoding/json"
 	"errors"
+	"net/netip"
+	"os"
+	"path/filepath"
+	"slices"
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -50,5 +55,21 @@ func TestKeysOfBothPoolsAreInUseDuringAMove(t *testing.T) {
 				t.Errorf("delete the key of %s in %s: %v, want %v", namespace, pool, err, want)
 			}
 		}
+	}
+}
+
+func TestListHasAddressesOfOpenDisks(t *testing.T) {
+	d := New(Config{BaseDir: t.TempDir(), Store: testkit.Store(t, KeyRecords.Kind)})
+	first, second := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
+	for lun, state := range []openDisk{{Pool: "ceph", Address: first}, {Pool: "ceph", Address: first}, {Pool: "other", Address: second}, {}} {
+		data, err := json.Marshal(state)
+		err = errors.Join(err, os.MkdirAll(d.dir(1, lun), 0o700), os.WriteFile(filepath.Join(d.dir(1, lun), stateName), data, 0o600))
+		if err != nil {
+			t.Fatal(err)
+		}
+	}
+	list, err := d.ListKeys(t.Context(), "ceph", "")
+	if err != nil || !slices.Equal(list.OpenFrom, []netip.Addr{first}) {
+		t.Errorf("got %+v (%v), want only the address %s", list, err, first)
 	}
 }
