@@ -12,6 +12,7 @@ import (
 	"net/netip"
 	"slices"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -90,6 +91,8 @@ type chaos struct {
 	installation string
 	// editFailover, if set, changes the configuration of the failover controller.
 	editFailover func(*failover.Config)
+	// stepDowns counts how often the server has asked that another replica lead.
+	stepDowns atomic.Int32
 }
 
 func pick[V any](c *chaos, values ...V) V { return values[c.rand.IntN(len(values))] }

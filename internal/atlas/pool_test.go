@@ -35,7 +35,8 @@ var (
 func (c *chaos) poolController() *pools.Controller {
 	return pools.New(pools.Config{
 		Store: c.Store, Connect: c.connect, Sealer: rootKey, Installation: cmp.Or(c.installation, "first"), RootFS: vms.RootFS,
-		Open: func(client ceph.Client) pools.Cluster { return c.OpenCeph(client) },
+		Open:     func(client ceph.Client) pools.Cluster { return c.OpenCeph(client) },
+		StepDown: func(error) { c.stepDowns.Add(1) },
 	})
 }
 

@@ -138,7 +138,7 @@ func (s *Server) managePools(ctx context.Context) (*pools.Controller, error) {
 	if err := pools.EnsureDefault(ctx, s.Store); err != nil { // the server must start even if its disk is full
 		s.Logger.WarnContext(ctx, "cannot store the built-in storage pool; it is usable, but not listed until the next start", "error", err)
 	}
-	cfg := pools.Config{Store: s.Store, Connect: s.atlas.connect, Sealer: s.rootKey, RootFS: vms.RootFS, Open: s.config.Hooks.OpenCeph}
+	cfg := pools.Config{Store: s.Store, Connect: s.atlas.connect, Sealer: s.rootKey, RootFS: vms.RootFS, Open: s.config.Hooks.OpenCeph, StepDown: s.stepDown}
 	err := s.Store.View(ctx, func(r store.Reader) (err error) {
 		cfg.Installation, err = secrets.InstallationID(r)
 		return err

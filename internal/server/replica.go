@@ -36,7 +36,8 @@ type replica struct {
 	elector *lease.Elector
 	peers   *peer.Network
 	// leader is the assembly of the current term, or nil.
-	leader atomic.Pointer[Server]
+	leader    atomic.Pointer[Server]
+	stepDowns lease.StepDowns
 }
 
 const (
@@ -180,7 +181,14 @@ func (s *Server) campaign(ctx context.Context, listener net.Listener, self lease
 func (s *Server) lead(ctx context.Context, term *lease.Term, listener net.Listener) (err error) {
 	ctx, cancel := term.Bind(ctx)
 	defer cancel()
+	ctx, end := context.WithCancelCause(ctx)
+	defer end(nil)
 	leader := s.newAssembly()
+	leader.stepDown = func(cause error) {
+		if s.replica.stepDowns.Allow(term.Epoch()) {
+			end(fmt.Errorf("%w: it has stepped down: %w", lease.ErrLost, cause))
+		}
+	}
 	leader.requests = nil // the replica that receives a request counts it
 	defer func() { err = errors.Join(err, context.Cause(ctx), leader.close()) }()
 	if err := leader.buildPlanes(ctx); err != nil {

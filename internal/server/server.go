@@ -53,6 +53,8 @@ type Server struct {
 	// forwardTo is set in the assembly that serves a replica's API; see [replica].
 	forwardTo http.RoundTripper
 	apiBuilt  atomic.Bool // whether Handler is set
+	// stepDown is set in the assembly of a replica's term. It asks to end the term, so that another replica leads.
+	stepDown func(cause error)
 
 	generatedPassword string
 

@@ -67,25 +67,34 @@ func startSite(t *testing.T, osds int, vmFlags string) site {
 	s.serverAddress = s.lanAddress(1)
 	s.cephAddress = s.lanAddress(2)
 	s.ip("address add %s/24 dev fhdev%s", s.cephAddress, s.id())
-	var err error
-	s.cluster, err = cluster.Start(t.Context(), cluster.Options{
-		Dir: filepath.Join(s.dir, "data/ceph"), Address: netip.MustParseAddr(s.cephAddress), OSDs: osds, Persistent: true,
-	})
-	s.must(err)
-	t.Cleanup(func() { s.cluster.Kill() })
+	s.cluster = s.startPool(cluster.Options{Address: netip.MustParseAddr(s.cephAddress), OSDs: osds})
+	s.createVM(vmFlags)
+	return s
+}
 
-	access := s.cluster.Client()
+// startPool starts a cluster, and adds it as the storage pool "ceph".
+func (s site) startPool(options cluster.Options) *cluster.Cluster {
+	options.Dir = filepath.Join(s.dir, "data/ceph")
+	options.Persistent = true
+	c, err := cluster.Start(s.Context(), options)
+	s.must(err)
+	s.Cleanup(func() { c.Kill() })
+
+	access := c.Client()
 	pool := &atlasv1.StoragePool{}
 	pool.Metadata.Name = "ceph"
 	pool.Spec.Driver = atlasv1.DriverCeph
 	pool.Spec.Ceph = &atlasv1.CephPool{Monitors: access.Monitors, Pool: access.Pool, User: access.User, Key: access.Key}
-	_, err = client.StoragePools(s.client).Create(t.Context(), pool)
+	_, err = client.StoragePools(s.client).Create(s.Context(), pool)
 	s.must(err)
 	s.waitRecovered("host/h1 host/h2 host/h3 storage-pool/ceph")
-	s.freehold("create vm a %s --storage-pool ceph --failover --wait", vmFlags)
+	return c
+}
+
+func (s site) createVM(flags string) {
+	s.freehold("create vm a %s --storage-pool ceph --failover --wait", flags)
 	s.freehold("create volume data --size 16Mi --storage-pool ceph --vm a --wait")
 	s.guestVolume(http.MethodPut, "a", "data")
-	return s
 }
 
 func (s site) startServer() { s.startHosts(0) }

@@ -31,8 +31,7 @@ import (
 // Storage fences hosts in shared storage pools. Its methods are idempotent, and do not wait for a pool that is down.
 // Their errors name the pool.
 type Storage interface {
-	// Addresses returns the addresses from which a host may be using a pool. It fails if the server or another host has
-	// one of them too.
+	// Addresses returns the addresses from which a host may be using a pool. It fails if another host has one of them too.
 	Addresses(ctx context.Context, pool, host string) ([]netip.Addr, error)
 	// CurrentAddress returns the address from which a host says that it uses a pool, or the zero value if it has yet to.
 	CurrentAddress(pool string, host *atlas.Host) netip.Addr
@@ -42,6 +41,8 @@ type Storage interface {
 	Watchers(ctx context.Context, pool, namespace string) ([]netip.Addr, error)
 	// Record returns the record of the VM with the given ID, and whether a host has saved one.
 	Record(ctx context.Context, pool, id string) (data []byte, found bool, _ error)
+	// PrepareBlock fails if the server has one of the addresses. It then asks that another replica lead.
+	PrepareBlock(ctx context.Context, pool string, addresses []netip.Addr) error
 	// Block returns nil once Ceph has confirmed that it refuses all clients at an address.
 	Block(ctx context.Context, pool string, a netip.Addr) error
 	// Unblock undoes Block.

@@ -343,6 +343,11 @@ func (e *evacuation) block(ctx context.Context, disks []disk) error {
 	for _, d := range disks {
 		needed[d.pool] = e.addresses[d.pool]
 	}
+	for _, pool := range slices.Sorted(maps.Keys(needed)) {
+		if err := e.cfg.Storage.PrepareBlock(ctx, pool, needed[pool]); err != nil {
+			return err
+		}
+	}
 	err := e.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		if err := e.reload(tx); err != nil {
 			return err

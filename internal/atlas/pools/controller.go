@@ -58,6 +58,9 @@ type Config struct {
 	RootFS func(store.Reader, *atlas.VM) (string, error)
 	// Open, if set, replaces Ceph's commands.
 	Open func(ceph.Client) Cluster
+	// StepDown, if set, asks that another replica lead, because this one is on a host that is fenced or has to be.
+	// It is called repeatedly while that lasts, and must not block.
+	StepDown func(cause error)
 }
 
 const (
@@ -103,6 +106,9 @@ type poolState struct {
 func New(cfg Config) *Controller {
 	if cfg.Open == nil {
 		cfg.Open = func(client ceph.Client) Cluster { return client }
+	}
+	if cfg.StepDown == nil {
+		cfg.StepDown = func(error) {}
 	}
 	return &Controller{cfg: cfg, wake: func(string, string) {}, states: map[string]*poolState{}, erasures: map[string]*erasure{}}
 }

@@ -60,16 +60,32 @@ func (c *Controller) Addresses(ctx context.Context, pool, host string) (addresse
 		// A former address may have passed to another host, whose clients Evict reports.
 		former = slices.DeleteFunc(former, func(a netip.Addr) bool { return owners[a] != "" })
 		addresses = append(addresses, former...)
-		owners[s.cluster.LocalAddress()] = "the server"
 		addresses = distinct(addresses)
 		for _, a := range addresses {
 			if owner := owners[a]; owner != "" {
-				return fmt.Errorf("%s also uses the host's address %s, so that cannot be blocked", owner, a)
+				return errSharedAddress(owner, a)
 			}
 		}
 		return nil
 	})
 	return addresses, err
+}
+
+func errSharedAddress(owner string, a netip.Addr) error {
+	return fmt.Errorf("%s also uses the host's address %s, so that cannot be blocked", owner, a)
+}
+
+// PrepareBlock implements failover.Storage.
+func (c *Controller) PrepareBlock(ctx context.Context, pool string, addresses []netip.Addr) error {
+	return c.use(ctx, pool, func(s *openPool) error {
+		own := s.cluster.LocalAddress()
+		if !slices.Contains(addresses, own) {
+			return nil
+		}
+		err := errSharedAddress("the server", own)
+		c.cfg.StepDown(err)
+		return err
+	})
 }
 
 // distinct returns the valid addresses, sorted and without duplicates. It modifies its argument.
@@ -140,7 +156,7 @@ func (s *openPool) revokeUnseen(ctx context.Context, host string, u ceph.User) e
 }
 
 // forgetFormerAddresses deletes the stored addresses of a host that has no fence. Call it only once the host has a key
-// for each disk that it uses.
+// for each disk that it uses, and has none open from another address.
 func (r *keyRun) forgetFormerAddresses(ctx context.Context) error {
 	isObsolete := func(view store.Reader) (bool, error) {
 		addresses, err := r.formerAddresses(view, r.host.Name)

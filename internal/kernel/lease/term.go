@@ -38,6 +38,9 @@ func (e *Elector) begin(ctx context.Context, rec record, acquired time.Time) *Te
 	return t
 }
 
+// Epoch returns the number of the term. Each takeover increments it.
+func (t *Term) Epoch() int64 { return t.record.Epoch }
+
 // Bind returns a context whose transactions [Fence] ties to the term, and which is canceled with
 // ErrLost when the term ends.
 func (t *Term) Bind(ctx context.Context) (context.Context, context.CancelFunc) {
