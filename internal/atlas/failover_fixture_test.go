@@ -2,6 +2,7 @@ package atlas_test
 
 import (
 	"context"
+	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -180,7 +181,7 @@ func (o *outage) rejoin(name string) {
 	host.Status.RegisteredAt = time.Now().Add(2 * time.Second)
 	atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, "Joining", "")
 	o.Update(func(tx store.Tx) error {
-		if err := atlas.Hosts.Create(tx, host); err != nil {
+		if err := errors.Join(atlas.RequireFenceCheck(tx, &host.Status), atlas.Hosts.Create(tx, host)); err != nil {
 			return err
 		}
 		return atlas.SaveHost(tx, host)

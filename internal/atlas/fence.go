@@ -37,13 +37,40 @@ const ReasonHostReturning = "Returning"
 
 // MarkReturning sets the Ready condition of a host that responds, but has yet to discard its stale VMs.
 func MarkReturning(s *atlasv1.HostStatus) {
-	SetCondition(&s.Readiness, meta.ConditionReady, false, ReasonHostReturning, "the host was fenced; waiting for it to discard its stale VMs")
+	message := "the host was fenced; waiting for it to discard its stale VMs"
+	if AwaitsFenceCheck(s) {
+		message = "the fence of another host may apply to this one; see its condition Fenced"
+	}
+	SetCondition(&s.Readiness, meta.ConditionReady, false, ReasonHostReturning, message)
+}
+
+// ReasonFenceChecking is the reason of [atlasv1.ConditionFenced] while a new host may be a machine that was fenced under an
+// earlier registration.
+const ReasonFenceChecking = "Checking"
+
+// RequireFenceCheck keeps a host that is about to be created from becoming Ready until the failover controller has
+// compared it with the stored fences, if there are any.
+func RequireFenceCheck(r store.Reader, s *atlasv1.HostStatus) error {
+	fences, _, err := Fences.List(r, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list fences: %w", err)
+	}
+	if len(fences) > 0 {
+		SetCondition(&s.Readiness, atlasv1.ConditionFenced, false, ReasonFenceChecking, "checking whether this machine was fenced before it joined")
+	}
+	return nil
+}
+
+// AwaitsFenceCheck reports whether the check that [RequireFenceCheck] has asked for is still open.
+func AwaitsFenceCheck(s *atlasv1.HostStatus) bool {
+	c := meta.FindCondition(s.Conditions, atlasv1.ConditionFenced)
+	return c != nil && c.Reason == ReasonFenceChecking
 }
 
 // ReasonFenceLifting is the reason of [atlasv1.ConditionFenced] once the host has discarded its stale VMs.
 const ReasonFenceLifting = "Lifting"
 
-// MayHaveStaleVMs reports whether the VMs that host reports must be ignored, because it is fenced.
+// MayHaveStaleVMs reports whether the VMs that host reports must be ignored, because it is or may be fenced.
 func MayHaveStaleVMs(host *Host) bool {
 	c := meta.FindCondition(host.Status.Conditions, atlasv1.ConditionFenced)
 	return c != nil && c.Reason != ReasonFenceLifting

@@ -212,10 +212,14 @@ func testDeadHosts(t *testing.T) {
 		})
 		s.requireNoStaleWrites(lost, func() {}, func() {
 			start()
-			wait.NoError(s, "the host joins again", func() error {
-				_, err := client.Hosts(s.client).Get(s.Context(), lost)
-				return err
+			// The fence must apply from the first moment, not only once the server has recognized the machine.
+			joined := wait.Until(s, "the host joins again", func() (*atlasv1.Host, bool) {
+				host, err := client.Hosts(s.client).Get(s.Context(), lost)
+				return host, err == nil
 			})
+			if meta.FindCondition(joined.Status.Conditions, atlasv1.ConditionFenced) == nil && len(s.blocked()) > 0 {
+				s.Errorf("the host has joined without the condition Fenced: %+v", joined.Status.Conditions)
+			}
 		})
 		s.freehold("migrate vm a --to %s --wait", lost)
 		s.records("a", "data")

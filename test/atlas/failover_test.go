@@ -77,14 +77,16 @@ func (s sandbox) awaitFailover(w *workload.Client, lost string, at time.Time) {
 func (s sandbox) awaitReturn(host string) {
 	s.Helper()
 	wait.Until(s, "the fence of "+host+" is lifted", func() (string, bool) {
-		blocked := s.blocked()
+		h, blocked := s.host(host), s.blocked()
 		stale, _ := filepath.Glob(filepath.Join(s.baseDir(host), "vms", s.vm("a").ID))
 		if len(blocked) == 0 && len(stale) > 0 {
 			s.Fatalf("the fence is lifted, but the host has %v", stale)
 		}
-		h := s.host(host)
 		admitted := meta.FindCondition(h.Conditions, atlasv1.ConditionFenced) == nil && !slices.Contains(blocked, h.Registration.Address.String())
 		ready := readyCondition(h.Readiness).Status == meta.ConditionTrue
+		if ready && len(stale) > 0 {
+			s.Fatalf("the host is Ready, but has %v", stale)
+		}
 		return fmt.Sprintf("Ceph blocks %v; the host has %v and %+v", blocked, stale, h.Conditions), admitted && ready && len(stale) == 0
 	})
 }

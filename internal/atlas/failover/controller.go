@@ -35,6 +35,9 @@ type Storage interface {
 	Addresses(ctx context.Context, pool, host string) ([]netip.Addr, error)
 	// CurrentAddress returns the address from which a host says that it uses a pool, or the zero value if it has yet to.
 	CurrentAddress(pool string, host *atlas.Host) netip.Addr
+	// RefreshAddress asks a host for its CurrentAddress now, even if it is not Ready. The address stays the zero value if
+	// the host has no route to the pool, or the pool does not exist.
+	RefreshAddress(ctx context.Context, pool string, host *atlas.Host) error
 	// KeyHolders returns the hosts that have a key for a disk, and whether that is known yet.
 	KeyHolders(pool, namespace string) (hosts []string, known bool)
 	// Watchers returns the addresses of the clients that have a disk open, and have been heard from in the last 30 seconds.
@@ -60,6 +63,8 @@ type Config struct {
 	Logger  *slog.Logger
 }
 
+const controllerName = "failover"
+
 const (
 	// A host is examined every fastPoll for its first fastPeriod of being down, and every slowPoll afterward.
 	fastPoll   = time.Second
@@ -75,7 +80,8 @@ const (
 
 // Controller fences lost hosts, reassigns their VMs, and lifts the fences of hosts that return. Its keys are host names.
 type Controller struct {
-	cfg Config
+	cfg  Config
+	wake func(controller, key string)
 	// started returns the time of the first reconcile, which for a replica is when it became the leader.
 	started func() time.Time
 	records recordCache
@@ -86,8 +92,9 @@ func New(cfg Config) *Controller { return &Controller{cfg: cfg, started: sync.On
 
 // Add registers the controller with m.
 func (c *Controller) Add(m *reconcile.Manager) error {
+	c.wake = m.Wake
 	return m.Add(reconcile.Controller{
-		Name: "failover", Reconciler: reconcile.Func(c.reconcile), Workers: 16, BackoffMax: slowPoll, Timeout: 10 * time.Minute,
+		Name: controllerName, Reconciler: reconcile.Func(c.reconcile), Workers: 16, BackoffMax: slowPoll, Timeout: 10 * time.Minute,
 		Sources: []reconcile.Source{
 			{Query: store.Query{Kind: atlas.Hosts.Kind.Name}},
 			{Query: store.Query{Kind: atlas.Fences.Kind.Name}},
@@ -137,6 +144,8 @@ func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Resu
 		return r.identify(ctx)
 	case r.fence != nil:
 		return r.readmit(ctx)
+	case atlas.AwaitsFenceCheck(&r.host.Status):
+		return r.checkOtherFences(ctx)
 	}
 	return reconcile.Result{}, nil
 }

@@ -48,19 +48,28 @@ func (r *run) readmit(ctx context.Context) (reconcile.Result, error) {
 	return reconcile.Result{After: discardPoll}, err
 }
 
-// findStaleGuest describes a guest on the host that has a disk open which another host has been given, or returns "". The
-// server does not kill it, because it may be the only copy of its VM.
-func (r *run) findStaleGuest(ctx context.Context) (string, error) {
+// listCopies returns the VMs and volumes that the host has.
+func (r *run) listCopies(ctx context.Context) ([]metalv1.VM, []metalv1.Volume, error) {
 	ctx, cancel := context.WithTimeout(ctx, hostTimeout)
 	defer cancel()
 	client := r.cfg.Connect(r.host)
 	guests, err := client.ListVMs(ctx)
 	if err != nil {
-		return "", fmt.Errorf("list VMs: %w", err)
+		return nil, nil, fmt.Errorf("list VMs: %w", err)
 	}
 	volumes, err := client.ListVolumes(ctx)
 	if err != nil {
-		return "", fmt.Errorf("list volumes: %w", err)
+		return nil, nil, fmt.Errorf("list volumes: %w", err)
+	}
+	return guests, volumes, nil
+}
+
+// findStaleGuest describes a guest on the host that has a disk open which another host has been given, or returns "". The
+// server does not kill it, because it may be the only copy of its VM.
+func (r *run) findStaleGuest(ctx context.Context) (string, error) {
+	guests, volumes, err := r.listCopies(ctx)
+	if err != nil {
+		return "", err
 	}
 	for _, guest := range guests {
 		if guest.Observed.StartedAt == nil {
@@ -195,7 +204,7 @@ func (r *run) lift(ctx context.Context) error {
 			return fmt.Errorf("delete the fence of host %s: %w", r.name, err)
 		}
 		host, err := atlas.Lookup(tx, atlas.Hosts, r.name)
-		if host == nil {
+		if host == nil || host.UID != r.fence.Status.HostUID {
 			return err
 		}
 		atlas.RemoveCondition(&host.Status.Readiness, atlasv1.ConditionFenced)

@@ -193,7 +193,8 @@ func deregister(tx store.Tx, host *atlas.Host) error {
 
 func summarize(h *atlasv1.Host, s *meta.Summary) {
 	s.Address = h.Status.Registration.Address.String()
-	if fenced := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionFenced); fenced != nil {
+	fenced := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionFenced)
+	if fenced != nil && fenced.Reason != atlas.ReasonFenceChecking {
 		// The fence explains why the host is not Ready, and what it takes to get it back.
 		s.Health = meta.HealthFailing
 		if fenced.Reason == atlas.ReasonFenceLifting {

@@ -179,6 +179,9 @@ func setRegistration(tx store.Tx, host *atlas.Host, name string, registration at
 	if host == nil {
 		host = &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
 		host.Status.Registration = registration
+		if err := atlas.RequireFenceCheck(tx, &host.Status); err != nil {
+			return nil, err
+		}
 		err = atlas.Hosts.Create(tx, host)
 	} else {
 		err = release(tx, host.Status.Registration)

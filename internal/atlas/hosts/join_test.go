@@ -340,3 +340,16 @@ func TestDeleteAndRejoin(t *testing.T) {
 		f.admit(machine{&atlastest.Host{Name: "renamed", Registration: m.Registration}, m.key})
 	})
 }
+
+func TestJoinAwaitsFenceCheck(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.admit(f.machine("h1"))
+		f.Update(func(tx store.Tx) error {
+			return atlas.Fences.Create(tx, &atlas.Fence{Metadata: store.Metadata{Name: "removed"}})
+		})
+		f.admit(f.machine("h2"))
+		if atlas.MayHaveStaleVMs(f.host("h1")) || !atlas.MayHaveStaleVMs(f.host("h2")) {
+			t.Errorf("h1 has the conditions %+v and h2 has %+v; only h2 may be fenced", f.host("h1").Status.Conditions, f.host("h2").Status.Conditions)
+		}
+	})
+}

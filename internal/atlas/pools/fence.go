@@ -52,7 +52,7 @@ func (c *Controller) Addresses(ctx context.Context, pool, host string) (addresse
 		var former []netip.Addr
 		err = c.cfg.Store.View(ctx, func(r store.Reader) (err error) {
 			former, err = s.formerAddresses(r, host)
-			return errors.Join(err, addOtherHosts(r, host, owners))
+			return errors.Join(err, s.addOtherHosts(r, host, owners))
 		})
 		if err != nil {
 			return err
@@ -94,7 +94,7 @@ func distinct(addresses []netip.Addr) []netip.Addr {
 	return slices.DeleteFunc(slices.Compact(addresses), func(a netip.Addr) bool { return !a.IsValid() })
 }
 
-func addOtherHosts(r store.Reader, except string, owners map[netip.Addr]string) error {
+func (s *openPool) addOtherHosts(r store.Reader, except string, owners map[netip.Addr]string) error {
 	hosts, _, err := atlas.Hosts.List(r, store.Query{})
 	if err != nil {
 		return fmt.Errorf("list hosts: %w", err)
@@ -102,9 +102,21 @@ func addOtherHosts(r store.Reader, except string, owners map[netip.Addr]string) 
 	for _, h := range hosts {
 		if h.Name != except {
 			owners[h.Status.Registration.Address] = "host " + h.Name
+			owners[s.CurrentAddress(s.pool.Name, h)] = "host " + h.Name
 		}
 	}
 	return nil
+}
+
+// RefreshAddress implements failover.Storage.
+func (c *Controller) RefreshAddress(ctx context.Context, pool string, host *atlas.Host) error {
+	s, err := c.open(ctx, pool)
+	if s == nil {
+		return err
+	}
+	r := &keyRun{openPool: s, host: host, client: c.cfg.Connect(host)}
+	_, err = r.listKeys(ctx, monitorsOf(s.pool.Spec.Ceph)[0])
+	return err
 }
 
 // CurrentAddress implements failover.Storage.

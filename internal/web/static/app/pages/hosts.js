@@ -103,6 +103,7 @@ function Cards({ names }) {
 
 /** @param {API.Condition} fence */
 function describeFence({ status, reason }) {
+  if (reason === "Checking") return "May be fenced";
   if (reason === "Lifting") return "The fence is being lifted";
   return status === "True" ? "Fenced" : "Being fenced";
 }
