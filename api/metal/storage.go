@@ -30,6 +30,10 @@ func ImageNamespace(digest string) string { return ImageNamespacePrefix + digest
 // The image appears under this name only once it is complete.
 const BaseImage = "base"
 
+// DiskImagePrefix starts the name of the RBD image that is a boot disk or a volume. An image gets such a name only once it
+// is complete.
+const DiskImagePrefix = "disk."
+
 // StorageKeySpec is the request that lets a host use one namespace of a shared storage pool.
 type StorageKeySpec struct {
 	Monitors []string `json:"monitors" required:"true" doc:"The addresses of Ceph's monitors, each as IP:PORT of the v2 protocol."`

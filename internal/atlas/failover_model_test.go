@@ -115,7 +115,8 @@ func TestFailoverModelDetectsWeakerFences(t *testing.T) {
 	}
 }
 
-// model is an outage with random actions. The VMs vm0 to vm2 have spec.failover at first, and vmN may use the volume dataN.
+// model is an outage with random actions. The VMs vm0 to vm2 have spec.failover at first, and vmN may use the volume dataN,
+// or at times another. Each volume contains "old".
 type model struct {
 	*outage
 	// removed is the host that is not in the database, or "". everRemoved is set once there has been one.
@@ -128,13 +129,15 @@ const modelVMs = 4
 func newModel(t *testing.T, seed uint64, region *atlastest.Region) *model {
 	m := &model{outage: newOutage(&history{chaos: newChaosIn(t, seed, region)})}
 	m.MigrationTime = pick(m.chaos, time.Second, 10*time.Second)
+	m.addCeph("other")
 	for i := range modelVMs {
 		m.addShared(fmt.Sprint("data", i))
 		m.must(m.tryCreateVM(i))
 	}
 	for i := range modelVMs {
-		m.ready(fmt.Sprint("vm", i))
+		m.write(m.ready(fmt.Sprint("vm", i)).Name, "old")
 	}
+	<-time.After(time.Second) // the data reaches Ceph
 	return m
 }
 
@@ -170,8 +173,10 @@ func (m *model) pause() {
 
 func (m *model) act() {
 	switch n := m.rand.IntN(100); {
-	case n < 50:
+	case n < 42:
 		m.disturbHost(m.Host(pick(m.chaos, hostNames...)))
+	case n < 55:
+		m.moveVolume(m.rand.IntN(modelVMs))
 	case n < 85:
 		m.request(m.rand.IntN(modelVMs))
 	case n < 90:
@@ -276,8 +281,12 @@ func (m *model) canRemove(host *atlastest.Host) bool {
 			return false
 		}
 	}
-	moving := func(v *atlas.Volume) bool { return v.Status.Move != nil || v.Status.State == atlasv1.VolumeDetaching }
-	return m.removed == "" && !slices.ContainsFunc(atlastest.List(m.Region, atlas.Volumes), moving)
+	leavesCopy := func(v *atlas.Volume) bool {
+		s := &v.Status
+		committed := s.Move != nil && s.Move.Committed && s.Host == host.Name
+		return committed || s.State == atlasv1.VolumeDetaching
+	}
+	return m.removed == "" && !slices.ContainsFunc(atlastest.List(m.Region, atlas.Volumes), leavesCopy)
 }
 
 func (m *model) isOnRemovedHost(vm *atlas.VM) bool {
@@ -307,6 +316,49 @@ func (m *model) request(i int) {
 	default:
 		m.delete(name)
 	}
+}
+
+// moveVolume detaches a volume, and sends it to another pool or to a random VM. It often disturbs one end of that move.
+func (m *model) moveVolume(i int) {
+	name := fmt.Sprint("data", i)
+	setVolumes := func(vm *atlas.VM, volumes []atlasv1.VolumeAttachment) {
+		if vm != nil && !m.isOnRemovedHost(vm) {
+			m.update(vm.Name, fmt.Sprint("volumes ", volumes), func(s *vmSpec) { s.Volumes = volumes })
+		}
+	}
+	await := func(reached func(*atlas.Volume) bool) *atlas.Volume {
+		deadline := time.Now().Add(10 * time.Second)
+		for {
+			v := atlastest.Get(m.Region, atlas.Volumes, name)
+			if reached(v) || time.Now().After(deadline) {
+				return v
+			}
+			<-time.After(200 * time.Millisecond)
+		}
+	}
+	for _, vm := range atlastest.List(m.Region, atlas.VMs) {
+		if atlas.Attachment(&vm.Spec, name) != nil {
+			setVolumes(vm, nil)
+		}
+	}
+	v := volumeKind.Render(await(func(v *atlas.Volume) bool { return v.Status.VirtualMachine == "" }))
+	if pool := pick(m.chaos, "", "", "ceph", "other"); pool != "" {
+		v.Spec.StoragePool = pool
+		_, err := volumeKind.Update(m.t.Context(), m.Store, named(name), &v)
+		m.did(err, "move", name, "to", pool)
+	} else {
+		setVolumes(m.vm(fmt.Sprint("vm", m.rand.IntN(modelVMs))), volumeOf(i))
+	}
+	moving := await(atlas.VolumeInTransit)
+	if !atlas.VolumeInTransit(moving) {
+		return
+	}
+	ends := []string{moving.Status.Host}
+	if move := moving.Status.Move; move != nil {
+		ends = append(ends, move.Destination)
+	}
+	<-time.After(pick(m.chaos, 0, m.MigrationTime/2, m.MigrationTime+300*time.Millisecond))
+	m.disturbHost(m.Host(pick(m.chaos, ends...)))
 }
 
 // checkInvariants checks what must hold at every moment.
@@ -361,4 +413,9 @@ func (m *model) finish() {
 	m.did(nil, "end all faults")
 	m.recovers()
 	m.checkInvariants()
+	for _, v := range atlastest.List(m.Region, atlas.Volumes) {
+		if got := m.Host(v.Status.Host).ReadVolume(v.Status.ID); got != "old" {
+			m.t.Errorf("volume %s contains %q", v.Name, got)
+		}
+	}
 }

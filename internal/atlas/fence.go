@@ -25,6 +25,9 @@ type FenceStatus struct {
 	// once Ceph has confirmed that the host cannot write to its disks.
 	StaleVMs     []string `json:"staleVMs,omitempty"`
 	StaleVolumes []string `json:"staleVolumes,omitempty"`
+	// InterruptedCopies has those of StaleVolumes that the host was copying between pools. Only these are discarded even
+	// if they are on its own disk, because a shared pool is known to have the same data.
+	InterruptedCopies []string `json:"interruptedCopies,omitempty"`
 	// Lifting is set once the host has discarded them. From then on, Ceph may admit the host at any time.
 	Lifting bool `json:"lifting,omitempty"`
 }
@@ -76,6 +79,11 @@ func MayHaveStaleVMs(host *Host) bool {
 	return c != nil && c.Reason != ReasonFenceLifting
 }
 
+// IsFencedOff reports whether Ceph has confirmed the fence of host, and the host has yet to discard its stale copies.
+func IsFencedOff(host *Host) bool {
+	return MayHaveStaleVMs(host) && IsTrue(host.Status.Readiness, atlasv1.ConditionFenced)
+}
+
 // IsStaleCopy reports whether the named host has been fenced off from the disks of the VM with the given [MetalID]. Its
 // copy will never run again.
 func IsStaleCopy(r store.Reader, host, id string) (bool, error) {
@@ -112,9 +120,8 @@ func FailoverVolumes(r store.Reader, vm *VM) (list []*Volume, _ error) {
 		if v == nil || v.Status.ID == "" {
 			continue
 		}
-		moving := v.Status.Move != nil || v.Status.TargetStoragePool != ""
-		if moving {
-			continue
+		if VolumeInTransit(v) {
+			continue // it is recovered alone, and the VM boots once it has arrived
 		}
 		local, err := TakesHostSpace(r, v)
 		if err != nil {

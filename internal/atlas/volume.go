@@ -257,6 +257,9 @@ func TakesHostSpace(r store.Reader, v *Volume) (bool, error) {
 	return false, nil
 }
 
+// VolumeInTransit reports whether v is moving between hosts or pools. No VM can have it attached until that has ended.
+func VolumeInTransit(v *Volume) bool { return v.Status.Move != nil || v.Status.TargetStoragePool != "" }
+
 // DataPool returns the storage pool that has the data of v, or in which it will be created.
 func DataPool(v *Volume) string {
 	if v.Status.ID == "" {

@@ -195,14 +195,18 @@ func (c *CephClient) checkUnused(namespace string) {
 	}
 }
 
-// List simulates [ceph.Client.List] for the namespace of an image.
+// List simulates [ceph.Client.List] for the namespace of an image or a volume.
 func (c *CephClient) List(ctx context.Context, namespace string) (images []ceph.Image, err error) {
 	err = c.run(ctx, useNamespace, func(cluster *cephCluster) error {
 		content, exists := cluster.namespaces[c.path(namespace)]
 		if !exists {
 			return ceph.ErrNotFound
 		}
-		if content != "" {
+		switch {
+		case content == "":
+		case strings.HasPrefix(namespace, metalv1.VolumeNamespacePrefix):
+			images = []ceph.Image{{Ref: ceph.Ref{Namespace: namespace, Image: metalv1.DiskImagePrefix + "0"}}}
+		default:
 			images = []ceph.Image{{Ref: ceph.Ref{Namespace: namespace, Image: metalv1.BaseImage, Snapshot: metalv1.BaseImage}}}
 		}
 		return nil

@@ -144,11 +144,13 @@ func (h *Host) recoverVM(req *http.Request, in metalv1.Recovery) (any, *metalv1.
 	m.firmwareVars = saved.firmwareVars
 	m.data = cluster.disk(h.pathOf(key)).data
 	for _, v := range in.Volumes {
+		namespace := metalv1.VolumeNamespace(v.ID)
+		pool := cmp.Or(h.keys[keyID{v.StoragePool, namespace}].Pool, v.StoragePool) // the key may have yet to arrive
 		h.volumes[v.ID] = &volume{
 			Volume: metalv1.Volume{
 				ID: v.ID, State: metalv1.VolumeReady, SizeMiB: v.SizeMiB, StoragePool: v.StoragePool, VirtualMachineID: id, Manifest: saved.manifests[v.ID],
 			},
-			data: cluster.disk(h.keys[key].Pool + "/" + metalv1.VolumeNamespace(v.ID)).data,
+			data: cluster.disk(pool + "/" + namespace).data,
 		}
 	}
 	return m.view(), nil

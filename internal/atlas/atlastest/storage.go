@@ -121,7 +121,7 @@ func (h *Host) copyToPool(v *volume) {
 		total = time.Second
 	}
 	switch elapsed := time.Since(v.changedAt); {
-	case v.Error != nil:
+	case v.Error != nil || !h.reachesCeph(h.storageAddress):
 	case elapsed < total:
 		size := v.SizeMiB << 20
 		v.Progress = &metalv1.VolumeProgress{Bytes: int64(float64(size) * float64(elapsed) / float64(total)), TotalBytes: size}
@@ -129,6 +129,19 @@ func (h *Host) copyToPool(v *volume) {
 		v.State = metalv1.VolumeReady
 		v.StoragePool, v.TargetStoragePool = v.TargetStoragePool, ""
 		v.Progress = nil
+		h.storeInPool(v)
+	}
+}
+
+// storeInPool makes the data of v a complete disk in its pool, if that is shared.
+func (h *Host) storeInPool(v *volume) {
+	if v.StoragePool == "" {
+		return
+	}
+	path := h.pathOf(keyID{v.StoragePool, metalv1.VolumeNamespace(v.ID)})
+	if _, exists := h.region.ceph.namespaces[path]; exists {
+		h.region.ceph.namespaces[path] = "data"
+		h.region.ceph.disk(path).data = v.data
 	}
 }
 

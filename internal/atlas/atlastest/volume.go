@@ -228,7 +228,13 @@ func (h *Host) createVolume(req *http.Request, spec metalv1.VolumeSpec) (any, *m
 		return nil, fault
 	}
 	if spec.Existing {
-		v.data = h.region.ceph.disk(h.pathOf(keyID{v.StoragePool, metalv1.VolumeNamespace(v.ID)})).data
+		path := h.pathOf(keyID{v.StoragePool, metalv1.VolumeNamespace(v.ID)})
+		if h.region.ceph.namespaces[path] == "" {
+			return nil, faultf(metalv1.CodeConflict, "volume %s is missing in storage pool %s", v.ID, v.StoragePool)
+		}
+		v.data = h.region.ceph.disk(path).data
+	} else if spec.Source == nil {
+		h.storeInPool(v)
 	}
 	h.volumes[v.ID] = v
 	return v.Volume, nil

@@ -44,6 +44,8 @@ type Storage interface {
 	Watchers(ctx context.Context, pool, namespace string) ([]netip.Addr, error)
 	// Record returns the record of the VM with the given ID, and whether a host has saved one.
 	Record(ctx context.Context, pool, id string) (data []byte, found bool, _ error)
+	// HasDisk reports whether a namespace has a complete disk.
+	HasDisk(ctx context.Context, pool, namespace string) (bool, error)
 	// PrepareBlock fails if the server has one of the addresses. It then asks that another replica lead.
 	PrepareBlock(ctx context.Context, pool string, addresses []netip.Addr) error
 	// Block returns nil once Ceph has confirmed that it refuses all clients at an address.
@@ -99,7 +101,7 @@ func (c *Controller) Add(m *reconcile.Manager) error {
 			{Query: store.Query{Kind: atlas.Hosts.Kind.Name}},
 			{Query: store.Query{Kind: atlas.Fences.Kind.Name}},
 			{Query: store.Query{Kind: atlas.VMs.Kind.Name}, Keys: hostsOfFailoverVM},
-			{Query: store.Query{Kind: atlas.Volumes.Kind.Name}, Keys: hostOfStrandedVolume},
+			{Query: store.Query{Kind: atlas.Volumes.Kind.Name}, Keys: hostsOfStrandedVolume},
 		},
 	})
 }

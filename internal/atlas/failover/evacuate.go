@@ -52,6 +52,7 @@ type evacuation struct {
 
 // evacuate moves what it can off a host that does not answer.
 func (r *run) evacuate(ctx context.Context) (reconcile.Result, error) {
+	movesErr := r.recordBootDiskMoves(ctx) // its failure must not hold up other VMs
 	result, err := r.evacuateVMs(ctx)
 	if err != nil {
 		return result, err
@@ -60,7 +61,7 @@ func (r *run) evacuate(ctx context.Context) (reconcile.Result, error) {
 	if remain {
 		result.After = cmp.Or(result.After, slowPoll)
 	}
-	return result, reconcile.Expected(err)
+	return result, reconcile.Expected(errors.Join(movesErr, err))
 }
 
 // inDoubt reports whether the host may be alive. That ends once a VM has moved, or an operator has removed the host.
@@ -442,9 +443,13 @@ func (e *evacuation) reassignVM(tx store.Tx, region *placement.Region, c *candid
 	if vm == nil || vm.UID != c.vm.UID || vm.Generation != c.vm.Generation {
 		return nil, err
 	}
+	current, err := newCandidate(tx, Outcome{VM: vm}) // the move of a volume may have ended
+	if err != nil {
+		return nil, err
+	}
 	planned, s := &c.vm.Status, &vm.Status
 	_, reserved := atlas.Reserved(vm, e.name)
-	sameDisks := slices.Equal(s.Volumes, planned.Volumes) && s.Restore == ""
+	sameDisks := slices.Equal(current.disks, c.disks) && slices.Equal(s.Volumes, planned.Volumes) && s.Restore == ""
 	samePlacement := reserved && s.Host == planned.Host && s.Migration == planned.Migration
 	if !sameDisks || !samePlacement {
 		return nil, nil

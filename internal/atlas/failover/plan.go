@@ -91,6 +91,8 @@ func planVM(r store.Reader, region *placement.Region, vm *atlas.VM) (Outcome, er
 func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 	s := &vm.Status
 	switch {
+	case !s.SharedDisk && s.TargetStoragePool != "":
+		return fmt.Sprintf("its boot disk is on the host until that has finished copying it to storage pool %s", s.TargetStoragePool), nil
 	case !s.SharedDisk:
 		return "its boot disk is on the host", nil
 	case !wantsFailover(vm):
@@ -107,11 +109,11 @@ func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 		return "", err
 	}
 	for _, name := range slices.Sorted(maps.Keys(volumes)) {
-		local, err := atlas.TakesHostSpace(r, volumes[name])
+		pool, err := atlas.LookupPool(r, atlas.DataPool(volumes[name]))
 		if err != nil {
 			return "", fmt.Errorf("examine volume %s: %w", name, err)
 		}
-		if local {
+		if !pool.Shared {
 			return fmt.Sprintf("volume %s is not in a shared storage pool", name), nil
 		}
 	}

@@ -21,7 +21,7 @@ const discardPoll = 500 * time.Millisecond
 func (r *run) readmit(ctx context.Context) (reconcile.Result, error) {
 	gone, err := r.discardAll(ctx, r.fence.Status.StaleVMs, r.discardVM)
 	if gone {
-		gone, err = r.discardAll(ctx, r.fence.Status.StaleVolumes, r.discardVolume)
+		gone, err = r.discardVolumes(ctx)
 	}
 	if !gone {
 		return reconcile.Result{After: discardPoll}, reconcile.Expected(err)
@@ -35,9 +35,6 @@ func (r *run) readmit(ctx context.Context) (reconcile.Result, error) {
 		return reconcile.Result{After: slowPoll}, err
 	}
 	err = r.cfg.Store.Update(ctx, func(tx store.Tx) error {
-		if migrating, err := r.markAbandoned(tx); err != nil || migrating {
-			return err
-		}
 		fence := *r.fence // its revision makes the update fail if another VM has become stale
 		fence.Status = atlas.FenceStatus{HostUID: r.host.UID, Addresses: fence.Status.Addresses, Lifting: true}
 		if err := atlas.Fences.Update(tx, &fence); err != nil {
@@ -146,13 +143,49 @@ func (r *run) discardVM(ctx context.Context, client *metal.Client, id string) (g
 	return false, err
 }
 
-// discardVolume does not wait for the deletion, which may need the pool. No process has the volume open anymore.
+// discardVolumes discards the stale volumes, and the host's side of each move of a shared volume that has ended without it.
+func (r *run) discardVolumes(ctx context.Context) (gone bool, _ error) {
+	// Until a stale VM awaits recovery, its volumes would count as ones that the host must keep.
+	var migrating bool
+	err := r.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
+		migrating, err = r.markAbandoned(tx)
+		return err
+	})
+	if err != nil || migrating {
+		return false, err
+	}
+	_, copies, err := r.listCopies(ctx)
+	if err != nil {
+		return false, fmt.Errorf("check the volumes of host %s: %w", r.name, err)
+	}
+	var leftovers []string
+	err = r.cfg.Store.View(ctx, func(view store.Reader) error {
+		for _, seen := range copies {
+			v, err := atlas.LookupByVolumeID(view, seen.ID)
+			if err != nil {
+				return err
+			}
+			if seen.Move != "" && v != nil && !isStranded(v.Status.State) {
+				leftovers = append(leftovers, seen.ID)
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		return false, err
+	}
+	return r.discardAll(ctx, atlas.Union(r.fence.Status.StaleVolumes, leftovers), r.discardVolume)
+}
+
+// discardVolume does not wait for the deletion, which may need the pool. No guest has the volume open anymore, and a copy
+// to another pool writes only to a temporary image, for which the host no longer has a key.
 func (r *run) discardVolume(ctx context.Context, client *metal.Client, id string) (gone bool, _ error) {
 	v, err := client.GetVolume(ctx, id)
 	if err != nil {
 		return false, err
 	}
-	if v.StoragePool == "" || v.VirtualMachineID != "" || v.State == metalv1.VolumeDeleting {
+	mayBeOnlyCopy := v.StoragePool == "" && !slices.Contains(r.fence.Status.InterruptedCopies, id)
+	if mayBeOnlyCopy || v.VirtualMachineID != "" || v.State == metalv1.VolumeDeleting {
 		return true, nil
 	}
 	var needed bool
@@ -169,12 +202,15 @@ func (r *run) discardVolume(ctx context.Context, client *metal.Client, id string
 	return true, client.DeleteVolume(ctx, id, v.Move)
 }
 
-// needsVolume reports whether the host must keep its copy: the volume is still assigned to it, and is not being recovered
-// with a VM.
+// needsVolume reports whether the host must keep its copy: the volume is moving to it, or is still assigned to it and is
+// not being recovered with a VM.
 func (r *run) needsVolume(view store.Reader, id string) (bool, error) {
 	v, err := atlas.LookupByVolumeID(view, id)
-	if v == nil || v.Status.Host != r.name {
+	if v == nil {
 		return false, err
+	}
+	if v.Status.Host != r.name {
+		return v.Status.Move != nil && v.Status.Move.Destination == r.name, nil
 	}
 	vm, err := atlas.RecoveredWith(view, v.Name)
 	return err == nil && vm == nil, err

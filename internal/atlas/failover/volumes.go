@@ -9,22 +9,27 @@ import (
 	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/placement"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-func hostOfStrandedVolume(e store.Event) []string {
+func hostsOfStrandedVolume(e store.Event) []string {
 	var status struct {
 		Host  string
 		State atlasv1.VolumeState
+		Move  *atlasv1.VolumeMove
 	}
 	_ = json.Unmarshal(e.Object.Status, &status) // a malformed object fails when it is read
-	if status.Host == "" || !isStranded(status.State) {
-		return nil
+	switch {
+	case status.Move != nil:
+		return []string{status.Host, status.Move.Destination}
+	case status.Host != "" && isStranded(status.State):
+		return []string{status.Host}
 	}
-	return []string{status.Host}
+	return nil
 }
 
 func isStranded(s atlasv1.VolumeState) bool {
@@ -34,7 +39,7 @@ func isStranded(s atlasv1.VolumeState) bool {
 // rescueVolumes reassigns the host's detached shared volumes once the host is known to be lost. They alone are no
 // reason to fence a host that may return. It reports whether the host still has shared volumes.
 func (r *run) rescueVolumes(ctx context.Context) (remain bool, _ error) {
-	var volumes []*atlas.Volume
+	var volumes []strandedVolume
 	err := r.cfg.Store.View(ctx, func(view store.Reader) (err error) {
 		if err := r.load(view); err != nil || r.inDoubt() {
 			return err
@@ -42,76 +47,168 @@ func (r *run) rescueVolumes(ctx context.Context) (remain bool, _ error) {
 		volumes, remain, err = r.strandedVolumes(view)
 		return err
 	})
-	if err != nil || len(volumes) == 0 {
+	if err != nil {
 		return remain, err
 	}
-	var disks []disk
-	for _, v := range volumes {
-		disks = append(disks, disk{v.Status.StoragePool, metalv1.VolumeNamespace(v.Status.ID)})
-	}
 	e := &evacuation{run: r, addresses: map[string][]netip.Addr{}}
-	if err := e.findAddresses(ctx, disks); err != nil {
-		return true, err
-	}
-	for _, d := range disks {
-		if len(e.addresses[d.pool]) == 0 {
-			return true, errUnknownAddress(d.pool)
-		}
-	}
-	if err := e.block(ctx, disks); err != nil {
-		return true, fmt.Errorf("fence the host: %w", err)
-	}
 	var errs []error
-	for i, v := range volumes {
-		if err := e.rescueVolume(ctx, v.UID, disks[i]); err != nil {
+	for _, v := range volumes {
+		if err := e.rescueVolume(ctx, v); err != nil {
 			errs = append(errs, fmt.Errorf("recover volume %s: %w", v.Name, err))
 		}
 	}
-	return true, errors.Join(errs...)
+	return remain, errors.Join(errs...)
 }
 
-// rescueVolume evicts the host from the disk of a volume, and assigns the volume to another host.
-func (e *evacuation) rescueVolume(ctx context.Context, uid string, d disk) error {
-	others, err := e.cfg.Storage.Evict(ctx, d.pool, d.namespace, e.name, e.addresses[d.pool])
-	if err != nil {
-		return err
-	}
-	if len(others) > 0 {
-		return fmt.Errorf("the machine at %s is using it", others[0])
-	}
-	return e.cfg.Store.Update(ctx, func(tx store.Tx) error { return e.reassignVolume(tx, uid) })
+// strandedVolume is a volume that depends on a lost host, and that no VM there uses.
+type strandedVolume struct {
+	*atlas.Volume
+	// disks has its namespace in each shared pool for which the host may have a key.
+	disks []disk
 }
 
-// strandedVolumes returns the host's shared volumes that no VM there uses, and that another host can take.
-func (r *run) strandedVolumes(view store.Reader) (stranded []*atlas.Volume, anyShared bool, _ error) {
+// strandedVolumes returns the host's volumes that can be recovered if a shared pool has their data.
+func (r *run) strandedVolumes(view store.Reader) (stranded []strandedVolume, anyShared bool, _ error) {
 	volumes, err := atlas.FindVolumes(view, atlas.ByHost, r.name)
-	if err != nil || len(volumes) == 0 {
-		return nil, false, err
-	}
-	region, err := placement.Load(view)
 	if err != nil {
-		return nil, false, fmt.Errorf("load the hosts: %w", err)
+		return nil, false, err
 	}
 	for _, v := range volumes {
 		s := &v.Status
-		local, spaceErr := atlas.TakesHostSpace(view, v)
+		disks, disksErr := sharedDisksOf(view, v)
 		used, useErr := r.isUsed(view, v)
-		need, needErr := placement.DescribeVolume(view, v)
-		if err := errors.Join(spaceErr, useErr, needErr); err != nil {
+		if err := errors.Join(disksErr, useErr); err != nil {
 			return nil, false, fmt.Errorf("examine volume %s: %w", v.Name, err)
 		}
-		anyShared = anyShared || !local
-		atRest := s.Move == nil && s.TargetStoragePool == "" && len(s.StrayCopies) == 0 && !v.Deleting()
-		canMove := !local && !used && atRest && s.ID != ""
-		if canMove && isStranded(s.State) && need.Choose(region.Hosts(), []string{r.name}) != "" {
-			stranded = append(stranded, v)
+		shared := slices.ContainsFunc(disks, func(d disk) bool { return d.pool == s.StoragePool || d.pool == s.TargetStoragePool })
+		anyShared = anyShared || shared
+		waitsForHost := s.Move != nil || isStranded(s.State)
+		// The deletion of a volume on a removed host needs no fence. That of a protected one must not make its host forget it.
+		deletionNeedsNoHelp := v.Deleting() && s.Move == nil && (r.host == nil || meta.Protected(v.Annotations))
+		if shared && s.ID != "" && waitsForHost && !used && !deletionNeedsNoHelp {
+			stranded = append(stranded, strandedVolume{v, disks})
 		}
 	}
 	return stranded, anyShared, nil
 }
 
+func sharedDisksOf(view store.Reader, v *atlas.Volume) (disks []disk, _ error) {
+	s := &v.Status
+	for _, name := range []string{s.TargetStoragePool, s.StoragePool, s.FormerStoragePool} {
+		pool, err := atlas.LookupPool(view, name)
+		if err != nil {
+			return nil, err
+		}
+		if pool.Shared {
+			disks = append(disks, disk{name, metalv1.VolumeNamespace(s.ID)})
+		}
+	}
+	return disks, nil
+}
+
+// rescueVolume evicts the host from the disks of a volume, and assigns the volume to another host.
+func (e *evacuation) rescueVolume(ctx context.Context, v strandedVolume) error {
+	pool, err := e.findData(ctx, v)
+	if err != nil || pool == "" {
+		return err
+	}
+	var rescued *atlas.Volume
+	err = e.cfg.Store.View(ctx, func(view store.Reader) (err error) {
+		rescued, err = e.planRescue(view, v, pool)
+		return err
+	})
+	if err != nil || rescued == nil {
+		return err
+	}
+	if err := e.findAddresses(ctx, v.disks); err != nil {
+		return err
+	}
+	// A host that was only about to get the volume may never have had a key.
+	hasUsedDisk := v.Status.Host == e.name && !v.Status.Recovering
+	if hasUsedDisk && len(e.addresses[pool]) == 0 {
+		return errUnknownAddress(pool)
+	}
+	if err := e.block(ctx, v.disks); err != nil {
+		return fmt.Errorf("fence the host: %w", err)
+	}
+	for _, d := range v.disks {
+		others, err := e.cfg.Storage.Evict(ctx, d.pool, d.namespace, e.name, e.addresses[d.pool])
+		if err != nil {
+			return err
+		}
+		if len(others) > 0 {
+			return fmt.Errorf("the machine at %s is using it", others[0])
+		}
+	}
+	return e.cfg.Store.Update(ctx, func(tx store.Tx) error { return e.reassignVolume(tx, v, pool) })
+}
+
+// findData returns a shared pool that has the current data of v, or "" if only the host has it.
+//
+// It does not matter whether the host has switched to its copy in another pool. No VM gets the volume and nothing is
+// erased before the server has recorded that, so the source and a complete target have the same data.
+func (r *run) findData(ctx context.Context, v strandedVolume) (pool string, _ error) {
+	if v.Status.TargetStoragePool == "" {
+		return v.Status.StoragePool, nil
+	}
+	// The target comes first, because it is the newer one if the database was restored.
+	for _, d := range v.disks {
+		switch complete, err := r.cfg.Storage.HasDisk(ctx, d.pool, d.namespace); {
+		case err != nil:
+			return "", err
+		case complete && d.pool != v.Status.FormerStoragePool:
+			return d.pool, nil
+		}
+	}
+	return "", nil
+}
+
+// planRescue returns v as it is once it no longer depends on the host, given that pool has its data. It returns nil if
+// no other host can take it.
+func (r *run) planRescue(view store.Reader, v strandedVolume, pool string) (*atlas.Volume, error) {
+	rescued := *v.Volume
+	s := &rescued.Status
+	for _, d := range v.disks {
+		if d.pool != pool {
+			s.FormerStoragePool = d.pool
+		}
+	}
+	s.StoragePool = pool
+	s.TargetStoragePool = ""
+	s.Move = nil
+	s.Progress = nil
+	s.State = atlasv1.VolumeMoving
+	s.VirtualMachine = ""
+	s.Recovering = true
+	if move := v.Status.Move; move != nil {
+		// A move between hosts does not touch the data, so the other end can take over in any phase.
+		if s.Host == r.name {
+			s.Host = move.Destination
+		}
+		return &rescued, nil
+	}
+	if v.Deleting() {
+		s.Host = "" // only the erasure remains
+		return &rescued, nil
+	}
+	region, regionErr := placement.Load(view)
+	need, needErr := placement.DescribeVolume(view, &rescued)
+	if err := errors.Join(regionErr, needErr); err != nil {
+		return nil, fmt.Errorf("choose a host: %w", err)
+	}
+	// Only the operator can choose a stray copy, which may be in another pool.
+	s.Host = need.Choose(region.Hosts(), atlas.Union(s.StrayCopies, []string{r.name}))
+	if s.Host == "" {
+		return nil, nil
+	}
+	return &rescued, nil
+}
+
 // isUsed reports whether v has to stay with a VM. On a removed host, dropping it from the VM's spec is enough to release it.
 func (r *run) isUsed(view store.Reader, v *atlas.Volume) (bool, error) {
+	if atlas.VolumeInTransit(v) {
+		return false, nil
+	}
 	users, err := atlas.VolumeUsers(view, v.Name)
 	holdsVolume := func(vm *atlas.VM) bool {
 		attached := vm.Status.ID != "" && slices.Contains(vm.Status.Volumes, v.Name)
@@ -121,25 +218,55 @@ func (r *run) isUsed(view store.Reader, v *atlas.Volume) (bool, error) {
 	return slices.ContainsFunc(users, holdsVolume) || attachedOnHost, err
 }
 
-func (e *evacuation) reassignVolume(tx store.Tx, uid string) error {
+// reassignVolume stores the result of planRescue, and marks the host's copy as stale. It leaves a volume that has changed
+// to the next attempt.
+func (e *evacuation) reassignVolume(tx store.Tx, v strandedVolume, pool string) error {
 	if err := e.reload(tx); err != nil || e.fence == nil {
 		return errors.Join(err, errReturned)
 	}
 	volumes, _, err := e.strandedVolumes(tx)
-	i := slices.IndexFunc(volumes, func(v *atlas.Volume) bool { return v.UID == uid })
-	if i < 0 {
+	if !slices.ContainsFunc(volumes, func(now strandedVolume) bool { return now.UID == v.UID && now.Revision == v.Revision }) {
 		return err
 	}
-	v := volumes[i]
-	region, regionErr := placement.Load(tx)
-	need, needErr := placement.DescribeVolume(tx, v)
-	if err := errors.Join(regionErr, needErr); err != nil {
-		return fmt.Errorf("choose a host: %w", err)
+	rescued, err := e.planRescue(tx, v, pool)
+	if rescued == nil {
+		return err
 	}
-	v.Status.Host = need.Choose(region.Hosts(), []string{e.name})
-	v.Status.State = atlasv1.VolumeMoving
-	v.Status.VirtualMachine = ""
-	v.Status.Recovering = true
-	e.fence.Status.StaleVolumes = atlas.Union(e.fence.Status.StaleVolumes, []string{v.Status.ID})
-	return errors.Join(atlas.SaveVolume(tx, v), atlas.Fences.Update(tx, e.fence), setFenced(tx, e.name, reasonHostLost, fencedMessage))
+	fence, id := &e.fence.Status, []string{v.Status.ID}
+	fence.StaleVolumes = atlas.Union(fence.StaleVolumes, id)
+	if v.Status.TargetStoragePool != "" {
+		fence.InterruptedCopies = atlas.Union(fence.InterruptedCopies, id)
+	}
+	return errors.Join(atlas.SaveVolume(tx, rescued), atlas.Fences.Update(tx, e.fence), setFenced(tx, e.name, reasonHostLost, fencedMessage))
+}
+
+// recordBootDiskMoves finishes the moves of boot disks that the host completed without the server seeing it. A host saves
+// the record of a VM to a pool only once it has switched to the disk there, which it never undoes.
+func (r *run) recordBootDiskMoves(ctx context.Context) error {
+	var vms []*atlas.VM
+	err := r.cfg.Store.View(ctx, func(view store.Reader) (err error) {
+		vms, err = atlas.FindVMs(view, atlas.ByHost, r.name)
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("list the VMs of host %s: %w", r.name, err)
+	}
+	var errs []error
+	for _, vm := range vms {
+		s := &vm.Status
+		moving := s.TargetStoragePool != "" && s.TargetStoragePool == vm.Spec.StoragePool
+		if !moving || !vm.Spec.Failover || s.Host != r.name {
+			continue
+		}
+		_, switched, err := r.cfg.Storage.Record(ctx, s.TargetStoragePool, s.ID)
+		if switched {
+			s.SharedDisk = true
+			s.TargetStoragePool = ""
+			err = r.cfg.Store.Update(ctx, func(tx store.Tx) error { return atlas.SaveVM(tx, new(*vm)) })
+		}
+		if err != nil {
+			errs = append(errs, fmt.Errorf("locate the boot disk of VM %s: %w", vm.Name, err))
+		}
+	}
+	return errors.Join(errs...)
 }

@@ -7,6 +7,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"strings"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
@@ -213,6 +214,21 @@ func (c *Controller) Record(ctx context.Context, pool, id string) (data []byte, 
 		return nil, false, nil
 	}
 	return data, err == nil, err
+}
+
+// HasDisk implements failover.Storage.
+func (c *Controller) HasDisk(ctx context.Context, pool, namespace string) (bool, error) {
+	var images []ceph.Image
+	err := c.use(ctx, pool, func(s *openPool) (err error) {
+		images, err = s.cluster.List(ctx, namespace)
+		return err
+	})
+	if err != nil && !errors.Is(err, ceph.ErrNotFound) {
+		return false, err
+	}
+	return slices.ContainsFunc(images, func(i ceph.Image) bool {
+		return strings.HasPrefix(i.Image, metalv1.DiskImagePrefix) && !i.Unreadable
+	}), nil
 }
 
 // Block implements failover.Storage.

@@ -113,7 +113,11 @@ func (d *decision) next() step {
 	switch {
 	case d.failingOver != nil:
 		s.State = atlasv1.VolumeAttaching
-		return d.reassure(waiting(reasonAttaching, "VM %s is failing over", d.failingOver.Name))
+		next := d.reassure(waiting(reasonAttaching, "VM %s is failing over", d.failingOver.Name))
+		if d.hasRemainsOfMove(s.Host) {
+			return next.send(doDelete, s.Host) // the host would refuse to recover the VM
+		}
+		return next
 	case d.silent(s.Host) && atlas.HostResponds(d.hosts[s.Host]):
 		return d.awaitHost(s.Host)
 	case d.silent(s.Host):
@@ -151,10 +155,18 @@ func (d *decision) next() step {
 // mustRecover reports whether the volume's new host has yet to take it over from a lost one.
 func (d *decision) mustRecover() bool {
 	s := &d.status
-	if !s.Recovering || d.volume.Deleting() {
+	if !s.Recovering {
 		return false
 	}
+	if d.volume.Deleting() {
+		return d.hasRemainsOfMove(s.Host)
+	}
 	return d.hosts[s.Host] != nil && !d.has(s.Host, metalv1.VolumeReady, metalv1.VolumeMigrating)
+}
+
+// hasRemainsOfMove reports whether host has one end of a move in a shared pool, which holds no data of its own.
+func (d *decision) hasRemainsOfMove(host string) bool {
+	return d.has(host, metalv1.VolumeExported, metalv1.VolumeReceiving, metalv1.VolumeReceived) && d.copies[host].StoragePool != ""
 }
 
 // recover has the volume's new host take it over from a lost one.
@@ -296,9 +308,12 @@ func (d *decision) missing() step {
 	locked := d.hostsWith(metalv1.VolumeMigrating)
 	complete := d.hostsWith(metalv1.VolumeReady, metalv1.VolumeExported, metalv1.VolumeReceived)
 	mayHaveData := s.ID != "" || s.State == atlasv1.VolumeLost || removed || len(complete)+len(d.leftovers()) > 0
+	keyHolders := slices.DeleteFunc(d.leftovers(), func(host string) bool { return !d.hasRemainsOfMove(host) })
 	switch {
 	case d.volume.Deleting() && d.has(s.Host, metalv1.VolumeDeleting):
 		return d.deleting()
+	case d.volume.Deleting() && len(keyHolders) > 0 && !isProtected(d.volume): // the erasure would wait for them
+		return waiting(reasonDeleting, "waiting for host %s to delete its copy", keyHolders[0]).send(doDelete, keyHolders[0])
 	case d.volume.Deleting():
 		return waiting(reasonDeleting, "the volume is deleted; waiting for its other finalizers").send(doFinalize, "")
 	case s.State == atlasv1.VolumeLost:

@@ -123,9 +123,30 @@ func (d *decision) moveNeeded() bool {
 	return d.draining && !destination.Spec.Drain
 }
 
+// lostEnd returns the host whose loss leaves it to the failover controller to end the move of a shared volume, or "".
+// Canceling the move here would leave a fenced host its key, or make the volume Lost with a removed one.
+func (d *decision) lostEnd() string {
+	s := &d.status
+	if !d.pools[s.StoragePool].Shared {
+		return ""
+	}
+	for _, name := range []string{s.Host, s.Move.Destination} {
+		if host := d.hosts[name]; host != nil && atlas.IsFencedOff(host) {
+			return name
+		}
+	}
+	if d.hosts[s.Host] == nil && !s.Move.Committed && !d.volume.Deleting() {
+		return s.Host
+	}
+	return ""
+}
+
 // advanceMove follows the steps that [metalv1.VolumeState] describes.
 func (d *decision) advanceMove() step {
 	s, move := &d.status, d.status.Move
+	if lost := d.lostEnd(); lost != "" {
+		return d.reassure(waiting(reasonHostUnreachable, "host %s was lost during the move; waiting for it to be fenced off from the volume", lost))
+	}
 	if move.Committed {
 		return d.finishMove()
 	}

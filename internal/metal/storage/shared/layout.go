@@ -6,13 +6,14 @@ import (
 	"strconv"
 	"strings"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
 // The prefixes of the names of images and snapshots, which the package comment describes.
 const (
-	diskPrefix     = "disk."
+	diskPrefix     = metalv1.DiskImagePrefix
 	snapshotPrefix = "point."
 	preparedPrefix = "next."
 	// newImage starts the name of a disk that is being created or copied.
