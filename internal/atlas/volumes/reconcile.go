@@ -36,6 +36,8 @@ type run struct {
 	clients map[string]*metal.Client
 	// failures is described in [facts].
 	failures map[string]error
+	// migration is that of the volume's VM before the copies were read, or "".
+	migration string
 }
 
 func (c *Controller) reconcile(ctx context.Context, name string) (reconcile.Result, error) {
@@ -76,6 +78,9 @@ func (r *run) readCopies(ctx context.Context) (informed bool, _ error) {
 		if informed, err = r.isInformed(view); err != nil || !informed {
 			return err
 		}
+		if r.migration, err = migrationOf(view, r.volume); err != nil {
+			return err
+		}
 		expected, err := atlas.VolumeHosts(view, r.volume)
 		if err != nil {
 			return err
@@ -98,6 +103,18 @@ func (r *run) readCopies(ctx context.Context) (informed bool, _ error) {
 		r.failures = failures
 	}
 	return true, ctx.Err()
+}
+
+// migrationOf returns the migration of the VM that holds v, or "".
+func migrationOf(view store.Reader, v *atlas.Volume) (string, error) {
+	if v.Status.VirtualMachine == "" {
+		return "", nil
+	}
+	vm, err := atlas.Lookup(view, atlas.VMs, v.Status.VirtualMachine)
+	if vm == nil {
+		return "", err
+	}
+	return vm.Status.Migration, nil
 }
 
 // addHosts adds those of the named hosts that exist to hosts.
@@ -202,11 +219,20 @@ func (r *run) save(ctx context.Context, status atlasv1.VolumeStatus, next step) 
 	return err
 }
 
-// gather returns store.ErrConflict if the volume has changed since its copies were read.
+// gather returns store.ErrConflict if the volume or the migration of its VM has changed since its copies were read.
 func (r *run) gather(view store.Reader) (*facts, error) {
 	v, err := atlas.Lookup(view, atlas.Volumes, r.volume.Name)
 	if v == nil || v.Revision != r.volume.Revision {
 		return nil, cmp.Or(err, store.ErrConflict)
+	}
+	migration, err := migrationOf(view, v)
+	if err != nil {
+		return nil, fmt.Errorf("get the VM of volume %s: %w", v.Name, err)
+	}
+	// A copy that was read during a migration would look abandoned once that has ended.
+	if migration != r.migration {
+		r.wake(volumeController, v.Name)
+		return nil, store.ErrConflict
 	}
 	f := &facts{
 		volume: v, copies: maps.Clone(r.copies), holders: map[string]*atlas.VM{}, hosts: map[string]*atlas.Host{},
