@@ -202,8 +202,8 @@ func (r *run) discardVolume(ctx context.Context, client *metal.Client, id string
 	return true, client.DeleteVolume(ctx, id, v.Move)
 }
 
-// needsVolume reports whether the host must keep its copy: the volume is moving to it, or is still assigned to it and is
-// not being recovered with a VM.
+// needsVolume reports whether the host must keep its copy: the volume is moving to it, or is still assigned to it and has
+// neither left with a VM nor is being recovered with one.
 func (r *run) needsVolume(view store.Reader, id string) (bool, error) {
 	v, err := atlas.LookupByVolumeID(view, id)
 	if v == nil {
@@ -211,6 +211,13 @@ func (r *run) needsVolume(view store.Reader, id string) (bool, error) {
 	}
 	if v.Status.Host != r.name {
 		return v.Status.Move != nil && v.Status.Move.Destination == r.name, nil
+	}
+	if name := v.Status.VirtualMachine; name != "" {
+		holder, err := atlas.Lookup(view, atlas.VMs, name)
+		hasMigrated := holder != nil && holder.Status.Host != r.name // the status of the volume lags behind
+		if err != nil || hasMigrated {
+			return false, err
+		}
 	}
 	vm, err := atlas.RecoveredWith(view, v.Name)
 	return err == nil && vm == nil, err

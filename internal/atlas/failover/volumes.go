@@ -209,13 +209,13 @@ func (r *run) isUsed(view store.Reader, v *atlas.Volume) (bool, error) {
 	if atlas.VolumeInTransit(v) {
 		return false, nil
 	}
-	users, err := atlas.VolumeUsers(view, v.Name)
-	holdsVolume := func(vm *atlas.VM) bool {
-		attached := vm.Status.ID != "" && slices.Contains(vm.Status.Volumes, v.Name)
-		return vm.Status.Host == r.name || attached
-	}
-	attachedOnHost := r.host != nil && v.Status.VirtualMachine != ""
-	return slices.ContainsFunc(users, holdsVolume) || attachedOnHost, err
+	users, usersErr := atlas.VolumeUsers(view, v.Name)
+	residents, residentsErr := atlas.FindVMs(view, atlas.ByHost, r.name)
+	hasAttached := func(vm *atlas.VM) bool { return vm.Status.ID != "" && slices.Contains(vm.Status.Volumes, v.Name) }
+	holdsVolume := func(vm *atlas.VM) bool { return vm.Status.Host == r.name || hasAttached(vm) }
+	// A volume forgets its VM while the host is removed.
+	attachedOnHost := r.host != nil && (v.Status.VirtualMachine != "" || slices.ContainsFunc(residents, hasAttached))
+	return slices.ContainsFunc(users, holdsVolume) || attachedOnHost, errors.Join(usersErr, residentsErr)
 }
 
 // reassignVolume stores the result of planRescue, and marks the host's copy as stale. It leaves a volume that has changed

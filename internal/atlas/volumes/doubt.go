@@ -2,6 +2,7 @@ package volumes
 
 import (
 	"fmt"
+	"slices"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
@@ -23,9 +24,15 @@ func (r *run) gatherDoubt(view store.Reader, f *facts) error {
 	// In this order, a first report that arrives in between is not missed.
 	unreported := r.unreported(all)
 	reported := r.reported(r.id)
+	expected, err := atlas.VolumeHosts(view, f.volume)
+	if err != nil {
+		return err
+	}
 	for _, host := range all {
 		_, responded := f.copies[host.Name]
-		if !responded && reported[host.Name] != "" {
+		// The report of a fenced host is ignored, so it would not show that a migration has brought the volume there.
+		mayHaveMigrated := s.Move == nil && slices.Contains(expected, host.Name)
+		if !responded && (reported[host.Name] != "" || mayHaveMigrated) {
 			f.doubt = unreachable(host.Name).message
 			return nil
 		}
