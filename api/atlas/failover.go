@@ -19,6 +19,10 @@ type FailoverStatus struct {
 // Its message says why.
 const ConditionFailedOver = "FailedOver"
 
+// ReasonUnusableRecord is the reason of [ConditionFailedOver] if the VM's saved record is missing or damaged. Waiting
+// does not help.
+const ReasonUnusableRecord = "UnusableRecord"
+
 // ConditionFenced is present while a host is being cut off from shared storage, and until it has access again. It is
 // True once Ceph has confirmed the fence.
 const ConditionFenced = "Fenced"

@@ -59,7 +59,7 @@ var advice = map[string]map[string]string{
 		"Draining":    "Free capacity on other hosts, or fix the cause that each VM reports.",
 	},
 	"VirtualMachine": {
-		"HostUnreachable": "If it has failover, wait a minute or fix what it is waiting for. Otherwise bring its host back.",
+		"HostUnreachable": "Bring its host back. If it has failover, its message says what else keeps it from moving.",
 		"Unschedulable":   "Make it smaller, give a host what it lacks, or add a host.",
 		"VolumeNotReady":  "Fix the cause that the volume reports, or detach it.",
 		"NoAddress":       "Add addresses to the pool, or delete unused VMs.",

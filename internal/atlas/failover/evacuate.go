@@ -32,6 +32,8 @@ type candidate struct {
 	volumeIDs []string
 	// obstacle is why the VM stays where it is, or "".
 	obstacle string
+	// unusableRecord is set if the obstacle is a missing or damaged record.
+	unusableRecord bool
 	// destination is the host that the plan has chosen.
 	destination string
 	// incompatible has the hosts that cannot read the VM's record.
@@ -459,7 +461,7 @@ func (e *evacuation) reassignVM(tx store.Tx, region *placement.Region, c *candid
 		if err := markPending(tx, vm); err != nil {
 			return nil, err
 		}
-		destination, err := place(tx, region, vm, c.incompatible...)
+		destination, err := place(tx, region, vm, placement.Avoid{Incompatible: c.incompatible})
 		if _, noFit := errors.AsType[*placement.NoFitError](err); noFit {
 			return nil, nil
 		}
@@ -519,7 +521,11 @@ func (e *evacuation) explain(ctx context.Context) error {
 		for _, c := range changed {
 			vm, err := atlas.Lookup(tx, atlas.VMs, c.vm.Name)
 			if vm != nil && vm.Status.Host == e.name {
-				atlas.SetCondition(&vm.Status.Readiness, atlasv1.ConditionFailedOver, false, "Waiting", c.obstacle)
+				reason := "Waiting"
+				if c.unusableRecord {
+					reason = atlasv1.ReasonUnusableRecord
+				}
+				atlas.SetCondition(&vm.Status.Readiness, atlasv1.ConditionFailedOver, false, reason, c.obstacle)
 				err = atlas.VMs.Update(tx, vm)
 			}
 			if err != nil {

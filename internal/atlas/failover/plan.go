@@ -27,11 +27,11 @@ func Plan(r store.Reader, host string) ([]Outcome, error) {
 	if err != nil {
 		return nil, fmt.Errorf("load the hosts: %w", err)
 	}
-	return planIn(r, region, host)
+	return planIn(r, region, host, placement.Avoid{})
 }
 
 // planIn is like [Plan], but takes the capacity from region.
-func planIn(r store.Reader, region *placement.Region, host string) ([]Outcome, error) {
+func planIn(r store.Reader, region *placement.Region, host string, avoid placement.Avoid) ([]Outcome, error) {
 	vms, err := atlas.FindVMs(r, atlas.ByHost, host)
 	if err != nil {
 		return nil, fmt.Errorf("list the VMs of host %s: %w", host, err)
@@ -43,7 +43,7 @@ func planIn(r store.Reader, region *placement.Region, host string) ([]Outcome, e
 	slices.SortStableFunc(vms, byPriority)
 	outcomes := make([]Outcome, len(vms))
 	for i, vm := range vms {
-		if outcomes[i], err = planVM(r, region, vm); err != nil {
+		if outcomes[i], err = planVM(r, region, vm, avoid); err != nil {
 			return nil, fmt.Errorf("plan the failover of VM %s: %w", vm.Name, err)
 		}
 	}
@@ -65,7 +65,7 @@ func shouldRun(vm *atlas.VM) bool { return vm.Spec.Power != atlasv1.PowerStopped
 
 func wantsFailover(vm *atlas.VM) bool { return vm.Spec.Failover || atlas.AwaitsRecovery(vm) }
 
-func planVM(r store.Reader, region *placement.Region, vm *atlas.VM) (Outcome, error) {
+func planVM(r store.Reader, region *placement.Region, vm *atlas.VM, avoid placement.Avoid) (Outcome, error) {
 	outcome := Outcome{VM: vm}
 	var err error
 	if outcome.Obstacle, err = obstacleOf(r, vm); err != nil || outcome.Obstacle != "" {
@@ -79,7 +79,7 @@ func planVM(r store.Reader, region *placement.Region, vm *atlas.VM) (Outcome, er
 	}
 	trial := *vm
 	trial.Status.Reservations = slices.Clone(vm.Status.Reservations)
-	outcome.Destination, err = place(r, region, &trial)
+	outcome.Destination, err = place(r, region, &trial, avoid)
 	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
 		outcome.Obstacle = noFit.Error()
 		return outcome, nil
@@ -120,8 +120,8 @@ func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 	return "", nil
 }
 
-// place reserves another host for vm, but none of ruledOut. It returns a [*placement.NoFitError] if there is none.
-func place(r store.Reader, region *placement.Region, vm *atlas.VM, ruledOut ...string) (string, error) {
+// place reserves another host for vm. It returns a [*placement.NoFitError] if there is none.
+func place(r store.Reader, region *placement.Region, vm *atlas.VM, avoid placement.Avoid) (string, error) {
 	host, err := atlas.Lookup(r, atlas.Hosts, vm.Status.Host)
 	if err != nil {
 		return "", fmt.Errorf("get host %s: %w", vm.Status.Host, err)
@@ -130,5 +130,5 @@ func place(r store.Reader, region *placement.Region, vm *atlas.VM, ruledOut ...s
 	if host != nil {
 		architecture = host.Status.Registration.Architecture
 	}
-	return region.PlaceAvoiding(vm, architecture, "", placement.Avoid{RuledOut: ruledOut})
+	return region.PlaceAvoiding(vm, architecture, "", avoid)
 }

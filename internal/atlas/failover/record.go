@@ -55,7 +55,8 @@ func (c *recordCache) inspect(pool, id string, data []byte, found bool) inspecti
 	if !found {
 		result.defect = fmt.Errorf("the host has not saved the VM's record to storage pool %s", pool)
 	} else if err != nil {
-		result.defect = fmt.Errorf("the VM's record in storage pool %s is damaged (%.200w), so only its own host can start it; its disks are not affected", pool, err)
+		result.defect = fmt.Errorf("the VM's record in storage pool %s is damaged (%.200w), so only its own host can start it; "+
+			"if that is gone for good, export the disks, which are intact, with rbd", pool, err)
 	}
 	if c.recent == nil {
 		c.recent = map[string]inspection{}
@@ -88,6 +89,7 @@ func (e *evacuation) checkRecord(ctx context.Context, c *candidate) error {
 		result = e.records.inspect(pool, id, data, found)
 	}
 	if result.defect != nil {
+		c.unusableRecord = true
 		return result.defect
 	}
 	return e.cfg.Store.View(ctx, func(view store.Reader) error { return c.checkFormat(view, result.format) })
@@ -99,16 +101,11 @@ func (c *candidate) checkFormat(view store.Reader, format int) error {
 	if err != nil {
 		return fmt.Errorf("list hosts: %w", err)
 	}
-	c.incompatible = nil
-	for _, host := range hosts {
-		if host.Status.Versions[metalv1.RecordFormatKey] != strconv.Itoa(format) {
-			c.incompatible = append(c.incompatible, host.Name)
-		}
-	}
+	c.incompatible = cannotRead(hosts, strconv.Itoa(format))
 	if !slices.Contains(c.incompatible, c.destination) {
 		return nil
 	}
-	err = tryPlacing(view, c.vm, c.incompatible)
+	err = tryPlacing(view, c.vm, placement.Avoid{Incompatible: c.incompatible})
 	if _, noFit := errors.AsType[*placement.NoFitError](err); noFit {
 		return fmt.Errorf("the VM's record has format %d, and no host that could take the VM reads that; "+
 			"run the same version of metald on one of them as on host %s", format, c.vm.Status.Host)
@@ -116,14 +113,24 @@ func (c *candidate) checkFormat(view store.Reader, format int) error {
 	return err
 }
 
+// cannotRead returns the names of the hosts that do not read records of the given format.
+func cannotRead(hosts []*atlas.Host, format string) (names []string) {
+	for _, host := range hosts {
+		if host.Status.Versions[metalv1.RecordFormatKey] != format {
+			names = append(names, host.Name)
+		}
+	}
+	return names
+}
+
 // tryPlacing is like place, but reserves nothing.
-func tryPlacing(view store.Reader, vm *atlas.VM, ruledOut []string) error {
+func tryPlacing(view store.Reader, vm *atlas.VM, avoid placement.Avoid) error {
 	region, err := placement.Load(view)
 	if err != nil {
 		return fmt.Errorf("load the hosts: %w", err)
 	}
 	trial := *vm
 	trial.Status.Reservations = slices.Clone(vm.Status.Reservations)
-	_, err = place(view, region, &trial, ruledOut...)
+	_, err = place(view, region, &trial, avoid)
 	return err
 }

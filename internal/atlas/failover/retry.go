@@ -28,7 +28,7 @@ func RetryObstacle(r store.Reader, vm *atlas.VM, recovered bool) (string, error)
 	if slices.Contains(ruledOut, s.Host) {
 		return "the other hosts have been tried", nil
 	}
-	err := tryPlacing(r, vm, ruledOut)
+	err := tryPlacing(r, vm, placement.Avoid{RuledOut: ruledOut})
 	if noFit, ok := errors.AsType[*placement.NoFitError](err); ok {
 		return noFit.Error(), nil
 	}

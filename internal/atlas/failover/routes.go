@@ -9,6 +9,8 @@ import (
 	"strings"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/placement"
 	"freehold.dev/freehold/internal/kernel/resource"
@@ -50,14 +52,20 @@ func predict(r store.Reader, only string, server []netip.Addr) (atlasv1.Failover
 	if err != nil {
 		return plan, fmt.Errorf("load the hosts: %w", err)
 	}
-	for _, host := range region.Hosts() {
+	hosts, _, err := atlas.Hosts.List(r, store.Query{})
+	if err != nil {
+		return plan, fmt.Errorf("list hosts: %w", err)
+	}
+	for _, host := range hosts {
 		if only != "" && host.Name != only {
 			continue
 		}
-		loss, err := predictLoss(r, region.Trial(), host.Name, server)
+		incompatible := cannotRead(hosts, host.Status.Versions[metalv1.RecordFormatKey])
+		outcomes, err := planIn(r, region.Trial(), host.Name, placement.Avoid{Incompatible: incompatible})
 		if err != nil {
 			return plan, err
 		}
+		loss := classify(host, outcomes, server)
 		plan.Protected += len(loss.Protected)
 		plan.AtRisk += len(loss.AtRisk)
 		plan.Hosts = append(plan.Hosts, loss)
@@ -68,21 +76,17 @@ func predict(r store.Reader, only string, server []netip.Addr) (atlasv1.Failover
 	return plan, nil
 }
 
-// predictLoss classifies the VMs that should run on the named host. None fails over if the host has one of the server's
+// classify groups the VMs that should run on host by their outcomes. None fails over if the host has one of the server's
 // addresses.
-func predictLoss(r store.Reader, region *placement.Region, name string, server []netip.Addr) (atlasv1.HostLoss, error) {
-	loss := atlasv1.HostLoss{Name: name}
-	outcomes, err := planIn(r, region, name)
-	if err != nil {
-		return loss, err
-	}
-	host, err := atlas.Hosts.Get(r, name)
-	if err != nil {
-		return loss, fmt.Errorf("get host %s: %w", name, err)
-	}
+func classify(host *atlas.Host, outcomes []Outcome, server []netip.Addr) atlasv1.HostLoss {
+	loss := atlasv1.HostLoss{Name: host.Name}
 	runsServer := slices.Contains(server, host.Status.Registration.Address)
 	slices.SortFunc(outcomes, func(a, b Outcome) int { return strings.Compare(a.VM.Name, b.VM.Name) })
 	for _, o := range outcomes {
+		stays := meta.FindCondition(o.VM.Status.Conditions, atlasv1.ConditionFailedOver)
+		if stays != nil && stays.Reason == atlasv1.ReasonUnusableRecord {
+			o = Outcome{VM: o.VM, Obstacle: stays.Message}
+		}
 		if runsServer {
 			o = Outcome{VM: o.VM, Obstacle: "the only server runs on the same machine; move the server, or run replicas"}
 		}
@@ -96,5 +100,5 @@ func predictLoss(r store.Reader, region *placement.Region, name string, server [
 			loss.Unprotected = append(loss.Unprotected, o.VM.Name)
 		}
 	}
-	return loss, nil
+	return loss
 }

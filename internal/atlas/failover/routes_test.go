@@ -1,6 +1,7 @@
 package failover
 
 import (
+	"errors"
 	"fmt"
 	"net/netip"
 	"regexp"
@@ -10,6 +11,7 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -56,6 +58,30 @@ func TestPredictLossOfTheServer(t *testing.T) {
 	r.addShared("b", "h2")
 	if plan := r.predict("", r.Host("h1").Registration.Address); len(plan.Hosts[0].AtRisk) != 1 || len(plan.Hosts[1].Protected) != 1 {
 		t.Errorf("got %+v", plan)
+	}
+}
+
+func TestPredictWithUnusableRecords(t *testing.T) {
+	r := newPlanRegion(t, 4096, 4096, 4096)
+	r.addShared("damaged", "h1")
+	r.addShared("fine", "h2")
+	r.addShared("upgraded", "h3")
+	r.Update(func(tx store.Tx) error {
+		host, hostErr := atlas.Hosts.Get(tx, "h3")
+		vm, vmErr := atlas.VMs.Get(tx, "damaged")
+		if err := errors.Join(hostErr, vmErr); err != nil {
+			return err
+		}
+		atlas.SetCondition(&vm.Status.Readiness, atlasv1.ConditionFailedOver, false, atlasv1.ReasonUnusableRecord, "its record is damaged")
+		host.Status.Versions = map[string]string{metalv1.RecordFormatKey: "1000"}
+		return errors.Join(atlas.Hosts.Update(tx, host), atlas.VMs.Update(tx, vm))
+	})
+	plan := r.predict("")
+	if plan.AtRisk != 2 || !slices.Equal(plan.Hosts[1].Protected, []atlasv1.ProtectedVM{{Name: "fine", Destination: "h1"}}) {
+		t.Fatalf("got %+v", plan)
+	}
+	if message := plan.Hosts[2].AtRisk[0].Message; !strings.Contains(message, "version of metald") {
+		t.Errorf("the upgraded host's VM stays down because %s", message)
 	}
 }
 

@@ -47,10 +47,12 @@ type Request struct {
 	Needs   Needs
 }
 
-// Avoid describes the hosts that have failed to take a VM.
+// Avoid describes the hosts that have failed to take a VM, or would.
 type Avoid struct {
 	// RuledOut lists the hosts that must not be chosen.
 	RuledOut []string
+	// Incompatible lists the hosts that cannot read the VM's saved record.
+	Incompatible []string
 	// Failures counts earlier failures by host.
 	Failures map[string]int
 }
@@ -98,6 +100,8 @@ func (vm *Request) obstacle(h *Host) string {
 		return "already has the VM"
 	case slices.Contains(vm.RuledOut, h.Name):
 		return "has failed to take the VM"
+	case slices.Contains(vm.Incompatible, h.Name):
+		return "runs an incompatible version of metald"
 	case vm.Selector != nil && !vm.Selector.Matches(h.Labels):
 		return "does not match spec.placement.hostSelector"
 	case outsidePool != "":

@@ -334,8 +334,10 @@ func (d *decision) missing() step {
 	switch {
 	case len(s.StrayCopies) > 0:
 		return stalled(reasonLost, "the volume is not where the database has it, but %s", d.strayHint())
+	case removed && d.pools[s.StoragePool].Shared && s.ID != "":
+		return d.reassure(waiting(reasonLost, "host %s was removed; another host takes the volume over once no VM of that host uses it", s.Host))
 	case removed:
-		return d.reassure(stalled(reasonLost, "host %s was removed; join it again to recover the volume, or delete the volume", s.Host))
+		return stalled(reasonLost, "host %s was removed; join it again to recover the volume, or delete the volume", s.Host)
 	}
 	next := stalled(reasonLost, "no host has the volume any more; join the host that has it, or delete the volume")
 	if d.pools[s.StoragePool].Shared {
