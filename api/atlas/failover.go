@@ -11,7 +11,7 @@ type FailoverStatus struct {
 	RefusedBy []string  `json:"refusedBy,omitempty" doc:"The hosts that have refused the VM or failed to start it. The others are tried first. If it is pending and its own host is listed, that host is releasing the VM."`
 
 	Starting     bool      `json:"starting,omitempty" doc:"Set from the recovery until the VM has first started, or is stopped as its spec says."`
-	FailingSince time.Time `json:"failingSince,omitzero" doc:"While it is starting, since when its host has kept failing."`
+	FailingSince time.Time `json:"failingSince,omitzero" doc:"While it is starting, when its host began to fail continuously."`
 	FailedOn     []string  `json:"failedOn,omitempty" doc:"The hosts that have recovered the VM, but could not start it. The VM leaves each of them only once."`
 }
 

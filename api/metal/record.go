@@ -9,7 +9,7 @@ import (
 	"io"
 )
 
-// RecordFormatKey is the entry of [HostInfo.Versions] that has the only format of a [RecordObject] that the host reads.
+// RecordFormatKey is the key in [HostInfo.Versions] for the format of a [RecordObject]. A host reads only that format.
 const RecordFormatKey = "record_format"
 
 // maxRecordBytes has room for the largest state of each restore point.
@@ -17,7 +17,7 @@ const maxRecordBytes = 256 << 20
 
 // RecordHeader is the part of a [RecordObject] that all formats have in common.
 type RecordHeader struct {
-	// ID is that of the VM.
+	// ID is the VM's ID.
 	ID string `json:"id"`
 	VM struct {
 		// Format is the version of the rest of the record.

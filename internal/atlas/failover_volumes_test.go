@@ -285,7 +285,7 @@ func TestHostIsLostWhileBootDiskMoves(t *testing.T) {
 				if switched {
 					o.failedOver("db", "h1")
 				} else {
-					o.stays("db", "h1", "until that has finished copying it")
+					o.stays("db", "h1", "until the host has finished copying it")
 					if outcome := o.predicted("db", "h1"); outcome.Destination != "" {
 						t.Errorf("the plan has the destination %s", outcome.Destination)
 					}

@@ -25,8 +25,8 @@ type FenceStatus struct {
 	// once Ceph has confirmed that the host cannot write to its disks.
 	StaleVMs     []string `json:"staleVMs,omitempty"`
 	StaleVolumes []string `json:"staleVolumes,omitempty"`
-	// InterruptedCopies has those of StaleVolumes that the host was copying between pools. Only these are discarded even
-	// if they are on its own disk, because a shared pool is known to have the same data.
+	// InterruptedCopies lists the StaleVolumes that the host was copying between pools. They are the only volumes that
+	// are discarded from its local disk, because a shared pool is known to have the same data.
 	InterruptedCopies []string `json:"interruptedCopies,omitempty"`
 	// Lifting is set once the host has discarded them. From then on, Ceph may admit the host at any time.
 	Lifting bool `json:"lifting,omitempty"`
@@ -42,7 +42,7 @@ const ReasonHostReturning = "Returning"
 func MarkReturning(s *atlasv1.HostStatus) {
 	message := "the host was fenced; waiting for it to discard its stale VMs"
 	if AwaitsFenceCheck(s) {
-		message = "the fence of another host may apply to this one; see its condition Fenced"
+		message = "the fence of another host may apply to this one; see the condition Fenced"
 	}
 	SetCondition(&s.Readiness, meta.ConditionReady, false, ReasonHostReturning, message)
 }
@@ -64,7 +64,7 @@ func RequireFenceCheck(r store.Reader, s *atlasv1.HostStatus) error {
 	return nil
 }
 
-// AwaitsFenceCheck reports whether the check that [RequireFenceCheck] has asked for is still open.
+// AwaitsFenceCheck reports whether the check that [RequireFenceCheck] requires is still pending.
 func AwaitsFenceCheck(s *atlasv1.HostStatus) bool {
 	c := meta.FindCondition(s.Conditions, atlasv1.ConditionFenced)
 	return c != nil && c.Reason == ReasonFenceChecking

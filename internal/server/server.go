@@ -53,7 +53,8 @@ type Server struct {
 	// forwardTo is set in the assembly that serves a replica's API; see [replica].
 	forwardTo http.RoundTripper
 	apiBuilt  atomic.Bool // whether Handler is set
-	// stepDown is set in the assembly of a replica's term. It asks to end the term, so that another replica leads.
+	// stepDown is set in the assembly of a replica's term. It ends the term so that another replica can lead, unless
+	// this one has stepped down recently.
 	stepDown func(cause error)
 
 	generatedPassword string

@@ -46,7 +46,7 @@ type Storage interface {
 	Record(ctx context.Context, pool, id string) (data []byte, found bool, _ error)
 	// HasDisk reports whether a namespace has a complete disk.
 	HasDisk(ctx context.Context, pool, namespace string) (bool, error)
-	// PrepareBlock fails if the server has one of the addresses. It then asks that another replica lead.
+	// PrepareBlock fails if the server has one of the addresses, and then asks the server to step down as leader.
 	PrepareBlock(ctx context.Context, pool string, addresses []netip.Addr) error
 	// Block returns nil once Ceph has confirmed that it refuses all clients at an address.
 	Block(ctx context.Context, pool string, a netip.Addr) error

@@ -54,7 +54,7 @@ type evacuation struct {
 
 // evacuate moves what it can off a host that does not answer.
 func (r *run) evacuate(ctx context.Context) (reconcile.Result, error) {
-	movesErr := r.recordBootDiskMoves(ctx) // its failure must not hold up other VMs
+	movesErr := r.recordBootDiskMoves(ctx) // reported last, so that it does not hold up other VMs
 	result, err := r.evacuateVMs(ctx)
 	if err != nil {
 		return result, err

@@ -92,7 +92,7 @@ func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 	s := &vm.Status
 	switch {
 	case !s.SharedDisk && s.TargetStoragePool != "":
-		return fmt.Sprintf("its boot disk is on the host until that has finished copying it to storage pool %s", s.TargetStoragePool), nil
+		return fmt.Sprintf("its boot disk is local until the host has finished copying it to storage pool %s", s.TargetStoragePool), nil
 	case !s.SharedDisk:
 		return "its boot disk is on the host", nil
 	case !wantsFailover(vm):

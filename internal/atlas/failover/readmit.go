@@ -145,7 +145,7 @@ func (r *run) discardVM(ctx context.Context, client *metal.Client, id string) (g
 
 // discardVolumes discards the stale volumes, and the host's side of each move of a shared volume that has ended without it.
 func (r *run) discardVolumes(ctx context.Context) (gone bool, _ error) {
-	// Until a stale VM awaits recovery, its volumes would count as ones that the host must keep.
+	// Mark the stale VMs as awaiting recovery first; otherwise needsVolume would keep their volumes on the host.
 	var migrating bool
 	err := r.cfg.Store.Update(ctx, func(tx store.Tx) (err error) {
 		migrating, err = r.markAbandoned(tx)
@@ -165,14 +165,15 @@ func (r *run) discardVolumes(ctx context.Context) (gone bool, _ error) {
 			if err != nil {
 				return err
 			}
-			if seen.Move != "" && v != nil && !isStranded(v.Status.State) {
+			moveHasEnded := v != nil && !isStranded(v.Status.State)
+			if seen.Move != "" && moveHasEnded {
 				leftovers = append(leftovers, seen.ID)
 			}
 		}
 		return nil
 	})
 	if err != nil {
-		return false, err
+		return false, fmt.Errorf("look up the volumes of host %s: %w", r.name, err)
 	}
 	return r.discardAll(ctx, atlas.Union(r.fence.Status.StaleVolumes, leftovers), r.discardVolume)
 }

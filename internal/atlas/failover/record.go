@@ -66,7 +66,7 @@ func (c *recordCache) inspect(pool, id string, data []byte, found bool) inspecti
 	return result
 }
 
-// confirmRecord is like checkRecord, but always reads the record. Call it once the host can no longer change that.
+// confirmRecord is like checkRecord, but always reads the record. Call it once the host can no longer change the record.
 func (e *evacuation) confirmRecord(ctx context.Context, c *candidate) error {
 	e.records.forget(c.vm.Status.ID)
 	return e.checkRecord(ctx, c)
@@ -107,7 +107,7 @@ func (c *candidate) checkFormat(view store.Reader, format int) error {
 	}
 	err = tryPlacing(view, c.vm, placement.Avoid{Incompatible: c.incompatible})
 	if _, noFit := errors.AsType[*placement.NoFitError](err); noFit {
-		return fmt.Errorf("the VM's record has format %d, and no host that could take the VM reads that; "+
+		return fmt.Errorf("the VM's record has format %d, which no host that could take the VM can read; "+
 			"run the same version of metald on one of them as on host %s", format, c.vm.Status.Host)
 	}
 	return err

@@ -15,7 +15,7 @@ import (
 
 // The fence of a removed host is transferred to the host that reaches Ceph from one of its addresses. The name proves
 // nothing, because the machine may join under another one, and another machine may take its name. A host that joins
-// while there is a fence is therefore not Ready until it has been compared with each.
+// while there is a fence is therefore not Ready until its address has been compared with every fence.
 
 // hasFencedAddress reports whether host reaches Ceph from an address of fence, and whether it has an address at all.
 func (c *Controller) hasFencedAddress(host *atlas.Host, fence *atlas.Fence) (matches, known bool) {
@@ -27,9 +27,9 @@ func (c *Controller) hasFencedAddress(host *atlas.Host, fence *atlas.Fence) (mat
 	return matches, known
 }
 
-// compare asks the host whether it is the machine that fence was made for. If it has no route to Ceph, that stays open
-// only if it has one of the stale copies.
-func (r *run) compare(ctx context.Context, fence *atlas.Fence) (matches, decided bool, _ error) {
+// matchFence reports whether the host is the machine that fence blocks. A host without a route to Ceph is undecided if it
+// has one of the stale copies, and otherwise does not match.
+func (r *run) matchFence(ctx context.Context, fence *atlas.Fence) (matches, decided bool, _ error) {
 	for pool := range fence.Status.Addresses {
 		if err := r.cfg.Storage.RefreshAddress(ctx, pool, r.host); err != nil {
 			return false, false, reconcile.Expected(fmt.Errorf("find the address of host %s in storage pool %s: %w", r.name, pool, err))
@@ -64,13 +64,15 @@ func (r *run) checkOtherFences(ctx context.Context) (reconcile.Result, error) {
 		if fence.Status.Lifting {
 			continue
 		}
-		switch matches, decided, err := r.compare(ctx, fence); {
+		matches, decided, err := r.matchFence(ctx, fence)
+		switch {
 		case err != nil:
 			return reconcile.Result{}, err
 		case !decided:
 			return r.holdBack(ctx, noRouteMessage)
 		case matches:
-			r.wake(controllerName, fence.Name) // that reconcile transfers the fence, so that it cannot race with an eviction
+			// The fence's own reconcile transfers it, so that the transfer cannot race with an eviction.
+			r.wake(controllerName, fence.Name)
 			return r.holdBack(ctx, fmt.Sprintf("the host has an address that was fenced as host %s; if that host still exists, delete it with force", fence.Name))
 		}
 	}
@@ -110,7 +112,7 @@ func (r *run) blocksNothing() bool {
 // identify handles a host that responds, and has the name of a removed host with a fence. It transfers the fence to that
 // host if it is the same machine, and otherwise renames the fence.
 func (r *run) identify(ctx context.Context) (reconcile.Result, error) {
-	matches, decided, err := r.compare(ctx, r.fence)
+	matches, decided, err := r.matchFence(ctx, r.fence)
 	if err != nil {
 		return reconcile.Result{}, err
 	}

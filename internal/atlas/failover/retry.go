@@ -10,9 +10,9 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// RetryObstacle returns why vm must stay on the host that it has failed over to, although that cannot start it, or "".
-// recovered is whether the host has installed the VM's saved state. The VM leaves such a host only once, because the
-// cause may be the VM itself.
+// RetryObstacle returns why vm cannot fail over again from a new host that fails to start it, or "" if it can.
+// recovered is whether that host has installed the VM's saved state. If so, the fault may lie with the VM itself, so the
+// VM leaves each such host only once.
 func RetryObstacle(r store.Reader, vm *atlas.VM, recovered bool) (string, error) {
 	if obstacle, err := obstacleOf(r, vm); err != nil || obstacle != "" {
 		return obstacle, err

@@ -83,21 +83,23 @@ func (r *run) strandedVolumes(view store.Reader) (stranded []strandedVolume, any
 		shared := slices.ContainsFunc(disks, func(d disk) bool { return d.pool == s.StoragePool || d.pool == s.TargetStoragePool })
 		anyShared = anyShared || shared
 		waitsForHost := s.Move != nil || isStranded(s.State)
-		// The deletion of a volume on a removed host needs no fence. That of a protected one must not make its host forget it.
+		// Deleting a volume on a removed host needs no fence, and a protected volume must stay known to its host.
 		deletionNeedsNoHelp := v.Deleting() && s.Move == nil && (r.host == nil || meta.Protected(v.Annotations))
-		if shared && s.ID != "" && waitsForHost && !used && !deletionNeedsNoHelp {
+		canMove := shared && s.ID != "" && !used
+		if canMove && waitsForHost && !deletionNeedsNoHelp {
 			stranded = append(stranded, strandedVolume{v, disks})
 		}
 	}
 	return stranded, anyShared, nil
 }
 
+// sharedDisksOf returns the namespaces of v in its target, current and former pools, in that order. It omits local pools.
 func sharedDisksOf(view store.Reader, v *atlas.Volume) (disks []disk, _ error) {
 	s := &v.Status
 	for _, name := range []string{s.TargetStoragePool, s.StoragePool, s.FormerStoragePool} {
 		pool, err := atlas.LookupPool(view, name)
 		if err != nil {
-			return nil, err
+			return nil, fmt.Errorf("get storage pool %s: %w", name, err)
 		}
 		if pool.Shared {
 			disks = append(disks, disk{name, metalv1.VolumeNamespace(s.ID)})
@@ -146,25 +148,26 @@ func (e *evacuation) rescueVolume(ctx context.Context, v strandedVolume) error {
 // findData returns a shared pool that has the current data of v, or "" if only the host has it.
 //
 // It does not matter whether the host has switched to its copy in another pool. No VM gets the volume and nothing is
-// erased before the server has recorded that, so the source and a complete target have the same data.
+// erased before the server has recorded the switch, so the source and a complete target have the same data.
 func (r *run) findData(ctx context.Context, v strandedVolume) (pool string, _ error) {
 	if v.Status.TargetStoragePool == "" {
 		return v.Status.StoragePool, nil
 	}
 	// The target comes first, because it is the newer one if the database was restored.
 	for _, d := range v.disks {
-		switch complete, err := r.cfg.Storage.HasDisk(ctx, d.pool, d.namespace); {
-		case err != nil:
-			return "", err
-		case complete && d.pool != v.Status.FormerStoragePool:
+		complete, err := r.cfg.Storage.HasDisk(ctx, d.pool, d.namespace)
+		if err != nil {
+			return "", fmt.Errorf("look for a complete copy: %w", err)
+		}
+		if complete && d.pool != v.Status.FormerStoragePool {
 			return d.pool, nil
 		}
 	}
 	return "", nil
 }
 
-// planRescue returns v as it is once it no longer depends on the host, given that pool has its data. It returns nil if
-// no other host can take it.
+// planRescue returns a copy of v that no longer depends on the lost host. pool must have the volume's data. It returns
+// nil if no other host can take the volume.
 func (r *run) planRescue(view store.Reader, v strandedVolume, pool string) (*atlas.Volume, error) {
 	rescued := *v.Volume
 	s := &rescued.Status
@@ -213,7 +216,7 @@ func (r *run) isUsed(view store.Reader, v *atlas.Volume) (bool, error) {
 	residents, residentsErr := atlas.FindVMs(view, atlas.ByHost, r.name)
 	hasAttached := func(vm *atlas.VM) bool { return vm.Status.ID != "" && slices.Contains(vm.Status.Volumes, v.Name) }
 	holdsVolume := func(vm *atlas.VM) bool { return vm.Status.Host == r.name || hasAttached(vm) }
-	// A volume forgets its VM while the host is removed.
+	// The removal of a host clears the VM from a volume's status, so check the host's VMs too.
 	attachedOnHost := r.host != nil && (v.Status.VirtualMachine != "" || slices.ContainsFunc(residents, hasAttached))
 	return slices.ContainsFunc(users, holdsVolume) || attachedOnHost, errors.Join(usersErr, residentsErr)
 }
@@ -232,10 +235,10 @@ func (e *evacuation) reassignVolume(tx store.Tx, v strandedVolume, pool string) 
 	if rescued == nil {
 		return err
 	}
-	fence, id := &e.fence.Status, []string{v.Status.ID}
-	fence.StaleVolumes = atlas.Union(fence.StaleVolumes, id)
+	fence := &e.fence.Status
+	fence.StaleVolumes = atlas.Union(fence.StaleVolumes, []string{v.Status.ID})
 	if v.Status.TargetStoragePool != "" {
-		fence.InterruptedCopies = atlas.Union(fence.InterruptedCopies, id)
+		fence.InterruptedCopies = atlas.Union(fence.InterruptedCopies, []string{v.Status.ID})
 	}
 	return errors.Join(atlas.SaveVolume(tx, rescued), atlas.Fences.Update(tx, e.fence), setFenced(tx, e.name, reasonHostLost, fencedMessage))
 }

@@ -58,7 +58,7 @@ type Config struct {
 	RootFS func(store.Reader, *atlas.VM) (string, error)
 	// Open, if set, replaces Ceph's commands.
 	Open func(ceph.Client) Cluster
-	// StepDown, if set, asks that another replica lead, because this one is on a host that is fenced or has to be.
+	// StepDown, if set, asks this replica to give up the leadership, because its host is fenced or needs to be.
 	// It is called repeatedly while that lasts, and must not block.
 	StepDown func(cause error)
 }

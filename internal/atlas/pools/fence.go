@@ -73,7 +73,7 @@ func (c *Controller) Addresses(ctx context.Context, pool, host string) (addresse
 }
 
 func errSharedAddress(owner string, a netip.Addr) error {
-	return fmt.Errorf("%s also uses the host's address %s, so that cannot be blocked", owner, a)
+	return fmt.Errorf("%s also uses the host's address %s, which therefore cannot be blocked", owner, a)
 }
 
 // PrepareBlock implements failover.Storage.

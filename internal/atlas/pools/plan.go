@@ -111,7 +111,7 @@ func planKeys(f *keyFacts) (plan keyPlan) {
 		switch {
 		case !obsolete:
 		case own && hasDisk && f.isFormerAddressInUse(u.From):
-			// Clients outlive their user, and a fence covers only the addresses of users.
+			// Keep the user: its clients would stay connected without it, and a fence covers only the addresses of existing users.
 			plan.lingering = true
 		default:
 			plan.revoke = append(plan.revoke, u.Name)

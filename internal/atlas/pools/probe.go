@@ -127,7 +127,8 @@ func (s *openPool) examine(ctx context.Context, result *probeResult, unproven bo
 	if s.setBlocked(state.Blocked) {
 		result.auditedAt = time.Time{} // the audit updates the faults of hosts
 	}
-	if own := s.cluster.LocalAddress(); slices.Contains(state.Blocked, own) {
+	own := s.cluster.LocalAddress()
+	if slices.Contains(state.Blocked, own) {
 		s.cfg.StepDown(fmt.Errorf("storage pool %s blocks the server's address %s", s.pool.Name, own))
 		// If this server keeps leading, it needs the users to lift the fence. The monitors still answer it.
 		if _, err := s.listUsers(ctx); err != nil {

@@ -151,7 +151,7 @@ func isNoFit(err error) bool {
 	return noFit
 }
 
-// assignNextHost gives a VM that awaits recovery to another host. Its present host must not have a copy. It returns a
+// assignNextHost gives a VM that awaits recovery to another host. Its current host must not have a copy. It returns a
 // [*placement.NoFitError] if there is no other.
 func (r *run) assignNextHost(tx store.Tx, vm *atlas.VM) error {
 	next := *vm.Status.Failover

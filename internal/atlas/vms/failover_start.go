@@ -23,12 +23,14 @@ const (
 	downloadPatience = 10 * time.Minute
 )
 
-// superviseStart makes a failover go on to another host if the VM's new one cannot start it. v and convergeErr are the
-// results of converge, which it returns unless the VM leaves.
+// superviseStart fails the VM over again if its new host cannot start it. v and convergeErr are the results of converge,
+// which it returns unless the VM leaves.
 func (r *run) superviseStart(ctx context.Context, o *metalv1.Observed, v verdict, convergeErr error) (verdict, error) {
 	s := &r.vm.Status
 	_, callFailed := errors.AsType[hostError](convergeErr)
-	if s.Failover == nil || !s.Failover.Starting || (convergeErr != nil && !callFailed) {
+	starting := s.Failover != nil && s.Failover.Starting
+	serverFailed := convergeErr != nil && !callFailed
+	if !starting || serverFailed {
 		return v, convergeErr
 	}
 	if o.StartedAt != nil || v.ready || v.reason == reasonPoweredOff {
@@ -66,7 +68,8 @@ func (r *run) superviseStart(ctx context.Context, o *metalv1.Observed, v verdict
 	return v, convergeErr
 }
 
-// noteFailing updates since when the host has been failing through its own fault. callErr is that of a request to it, or nil.
+// noteFailing sets FailingSince while the host itself is failing, and clears it otherwise, as during an outage of a pool.
+// callErr is the error of the last request to the host, or nil.
 func (r *run) noteFailing(ctx context.Context, o *metalv1.Observed, callErr error) error {
 	code := metal.ErrorCode(callErr)
 	reportsFault := o.Error != nil && isHostFault(o.Error.Code)
@@ -102,7 +105,8 @@ func poolsReady(r store.Reader, vm *atlas.VM) (bool, error) {
 		names = append(names, v.Status.StoragePool)
 	}
 	for _, name := range atlas.Union(names) {
-		if pool, err := atlas.LookupPool(r, name); err != nil || pool.Unready != "" {
+		pool, err := atlas.LookupPool(r, name)
+		if err != nil || pool.Unready != "" {
 			return false, err
 		}
 	}
@@ -127,7 +131,7 @@ func (r *run) release(ctx context.Context, getErr error) (verdict, error) {
 	switch code := metal.ErrorCode(err); {
 	case code == metalv1.CodeConflict: // the guest has started after all, or this is its only usable copy
 		return verdict{}, r.updateAndRequeue(ctx, func(tx store.Tx, vm *atlas.VM) error {
-			forgiveHost(vm)
+			cancelRelease(vm)
 			return finishRecovery(tx, vm)
 		})
 	case code == metalv1.CodeNotFound:
@@ -165,7 +169,7 @@ func (r *run) leaveHost(ctx context.Context) error {
 	}
 	// The other hosts have filled up meanwhile, so this one recovers the VM again.
 	return r.updateAndRequeue(ctx, func(_ store.Tx, vm *atlas.VM) error {
-		forgiveHost(vm)
+		cancelRelease(vm)
 		return nil
 	})
 }
@@ -188,8 +192,8 @@ func (r *run) dropVolume(ctx context.Context, id string) error {
 	return nil
 }
 
-// forgiveHost cancels the release of vm by its host.
-func forgiveHost(vm *atlas.VM) {
+// cancelRelease lets vm stay on its host, by removing that host from the lists of those that have failed.
+func cancelRelease(vm *atlas.VM) {
 	isHost := func(name string) bool { return name == vm.Status.Host }
 	next := *vm.Status.Failover
 	next.RefusedBy = slices.DeleteFunc(slices.Clone(next.RefusedBy), isHost)

@@ -26,7 +26,7 @@ func (r *run) gatherDoubt(view store.Reader, f *facts) error {
 	reported := r.reported(r.id)
 	expected, err := atlas.VolumeHosts(view, f.volume)
 	if err != nil {
-		return err
+		return fmt.Errorf("find the hosts of volume %s: %w", f.volume.Name, err)
 	}
 	for _, host := range all {
 		_, responded := f.copies[host.Name]

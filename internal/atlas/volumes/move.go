@@ -123,8 +123,8 @@ func (d *decision) moveNeeded() bool {
 	return d.draining && !destination.Spec.Drain
 }
 
-// lostEnd returns the host whose loss leaves it to the failover controller to end the move of a shared volume, or "".
-// Canceling the move here would leave a fenced host its key, or make the volume Lost with a removed one.
+// lostEnd returns the source or destination of a shared volume's move if that host is lost, or "". The failover controller
+// then ends the move. Canceling it here would let a fenced host keep its key, or make the volume Lost if the host was removed.
 func (d *decision) lostEnd() string {
 	s := &d.status
 	if !d.pools[s.StoragePool].Shared {

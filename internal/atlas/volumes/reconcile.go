@@ -36,7 +36,7 @@ type run struct {
 	clients map[string]*metal.Client
 	// failures is described in [facts].
 	failures map[string]error
-	// migration is that of the volume's VM before the copies were read, or "".
+	// migration is the migration that the volume's VM was in before the copies were read, or "".
 	migration string
 }
 
@@ -229,7 +229,7 @@ func (r *run) gather(view store.Reader) (*facts, error) {
 	if err != nil {
 		return nil, fmt.Errorf("get the VM of volume %s: %w", v.Name, err)
 	}
-	// A copy that was read during a migration would look abandoned once that has ended.
+	// A copy that was read during a migration would look abandoned once the migration has ended.
 	if migration != r.migration {
 		r.wake(volumeController, v.Name)
 		return nil, store.ErrConflict

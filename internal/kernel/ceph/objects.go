@@ -30,7 +30,8 @@ func (c Client) versions(ctx context.Context, namespace, name string) ([]string,
 	return strings.Fields(string(out)), err
 }
 
-// nextVersion returns a key that sorts after versions. Of two writers that have seen the same versions, the later one wins.
+// nextVersion returns a key that sorts after versions. If two writers have seen the same versions, the one with the
+// later clock time wins.
 func nextVersion(versions []string, now time.Time) string {
 	var sequence uint64
 	if len(versions) > 0 {
@@ -47,14 +48,14 @@ func (c Client) PutObject(ctx context.Context, namespace, name string, data []by
 	}
 	older, err := c.versions(ctx, namespace, name)
 	if err != nil && !errors.Is(err, ErrNotFound) {
-		return err
+		return fmt.Errorf("list the versions of object %s: %w", name, err)
 	}
 	if _, err := c.rados(ctx, namespace, bytes.NewReader(data), "setomapval", name, nextVersion(older, time.Now())); err != nil {
-		return err
+		return fmt.Errorf("write object %s: %w", name, err)
 	}
 	for _, version := range older {
 		if _, err := c.rados(ctx, namespace, nil, "rmomapkey", name, version); err != nil {
-			return fmt.Errorf("remove an older version: %w", err)
+			return fmt.Errorf("remove an older version of object %s: %w", name, err)
 		}
 	}
 	return nil

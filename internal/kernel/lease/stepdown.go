@@ -6,7 +6,7 @@ import (
 )
 
 const (
-	// stepDownPause lets processes that all want to step down get some work done.
+	// stepDownPause is the minimum time between two step-downs, so that work gets done even if every process wants to step down.
 	stepDownPause = 30 * time.Second
 	// lonePause applies instead if no other process took over the last time.
 	lonePause = 5 * time.Minute
@@ -16,7 +16,7 @@ const (
 // It is safe for concurrent use.
 type StepDowns struct {
 	mu sync.Mutex
-	// at and epoch describe the last step down.
+	// at and epoch describe the last step-down.
 	at    time.Time
 	epoch int64
 }

@@ -167,7 +167,7 @@ func (m *Manager) save(ctx context.Context, id string) (*vm.Record, error) {
 	return r, errors.Join(err, m.write(ctx, r, saved))
 }
 
-// write adds the state of r to its record, and saves that if it has changed. The caller holds m.saving.
+// write adds the state of r to its record, and saves the record if it has changed. The caller holds m.saving.
 func (m *Manager) write(ctx context.Context, r *vm.Record, saved *record) (err error) {
 	period := time.Now().Truncate(refreshInterval).Unix()
 	digest := sha256.Sum256(fmt.Appendf(nil, "%s %t %s %d", saved.VM, saved.PoweredOff, m.Files.LiveStateVersion(r.Name), period))
@@ -309,7 +309,8 @@ func (m *Manager) Release(ctx context.Context, id string) (*vm.Record, error) {
 		return nil, err
 	}
 	hasCompleteCopy := r.Spec.StoragePool != "" && !r.Spec.Recovering && !r.Deleting()
-	if hasCompleteCopy { // which must not be the only usable one
+	if hasCompleteCopy {
+		// Refuse if the saved record is unusable, because this host then has the only usable copy.
 		if _, err := m.load(ctx, r.Spec.StoragePool, id); err != nil {
 			return nil, err
 		}

@@ -15,7 +15,10 @@ import (
 )
 
 // These limit the work that one guest can cause. Each change to its TPM takes two requests.
-const requestsPerSecond, requestBurst = 1, 100
+const (
+	requestsPerSecond = 1
+	requestBurst      = 100
+)
 
 // tpmServers answer the proxies of TPMs, which ask for a save before they confirm a change to the guest. See package
 // tpmproxy for the protocol.
@@ -102,7 +105,7 @@ func (m *Manager) serveTPM(ctx context.Context, id string, listener net.Listener
 			err = m.answerTPM(ctx, id, conn)
 		}
 		if err != nil && ctx.Err() == nil {
-			m.Logger.WarnContext(ctx, "failed to protect a change to a TPM; the guest waits", "vm", id, "error", err)
+			m.Logger.WarnContext(ctx, "failed to save a change to a TPM; the guest is waiting", "vm", id, "error", err)
 		}
 	}
 }
@@ -142,7 +145,7 @@ func (m *Manager) checkPool(ctx context.Context, id string) error {
 	return nil
 }
 
-// saveTPM saves the present state of a VM whose guest is waiting for that.
+// saveTPM saves the current state of a VM whose guest is waiting for the response to a TPM command.
 func (m *Manager) saveTPM(ctx context.Context, id string) error {
 	defer m.lock(id)()
 	m.saved.Delete(id) // the timestamps of the files may be too coarse to show the change
@@ -162,7 +165,7 @@ func (m *Manager) saveTPM(ctx context.Context, id string) error {
 	}
 	state, err := m.Files.ReadAllState(r)
 	if err != nil {
-		return err
+		return fmt.Errorf("read the state of the TPM: %w", err)
 	}
 	saved.State.Live = state.Live
 	saved.Migration = arrivalOf(r)
@@ -186,13 +189,13 @@ func (m *Manager) ReclaimTPM(ctx context.Context, id string) error {
 	case errors.Is(err, vm.ErrConflict):
 		return nil // without a valid record, the destination has confirmed no change
 	case err != nil:
-		return err
+		return fmt.Errorf("read the record: %w", err)
 	case saved.Migration != r.Spec.Lock.ID:
 		return nil
 	}
 	state, err := m.Files.ReadAllState(r)
 	if err != nil {
-		return err
+		return fmt.Errorf("read the state of the TPM: %w", err)
 	}
 	state.Live = saved.State.Live
 	if err := m.Files.InstallAllState(r, state); err != nil {

@@ -67,7 +67,7 @@ type Attachment struct {
 	// Probe makes the host check that nothing else on the LAN has the public address, unless the slot
 	// has it already. If something does, the error is a [*ConflictError] and nothing is changed.
 	Probe bool
-	// Epoch is positive if the VM can fail over, and increases with each failover. The host stops using the public
+	// Epoch is positive if the boot disk is shared, and increases with each failover. The host stops using the public
 	// address or a bridged NIC once another host claims it on behalf of the same VM with a higher epoch.
 	Epoch int
 

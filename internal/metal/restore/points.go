@@ -15,7 +15,7 @@ import (
 )
 
 // CreatePoint captures a VM's disks, or returns the restore point that has the ID already. A VM with
-// a shared boot disk gets a restore point only if that would survive a failover.
+// a shared boot disk gets a restore point only if it can also be saved for a failover.
 func (m *Manager) CreatePoint(ctx context.Context, vmID, id string) (*metalv1.RestorePoint, error) {
 	if errs := vm.ValidateID(id, field.NewPath("restore_point")); len(errs) > 0 {
 		return nil, &vm.InvalidError{Errors: errs}
@@ -34,7 +34,7 @@ func (m *Manager) CreatePoint(ctx context.Context, vmID, id string) (*metalv1.Re
 			return err
 		}
 		if err := m.SaveForFailover(ctx, vmID); err != nil {
-			// A client that found the restore point later would rely on it.
+			// Remove the restore point; otherwise a client could find it later and rely on it, although a failover would lose it.
 			return errors.Join(err, m.forget(context.WithoutCancel(ctx), vmID, point))
 		}
 		return nil

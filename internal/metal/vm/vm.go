@@ -71,9 +71,10 @@ type Desired struct {
 	// Failovers counts how often a host has recovered the VM. Recovering is set until this host has installed its files.
 	Failovers  int  `json:"failovers,omitempty"`
 	Recovering bool `json:"recovering,omitempty"`
-	// Discarded is set if this is a stale copy. It never runs again, and its teardown does not use shared storage.
+	// Discarded is set if this is a stale copy. It never runs again. Unless Released is set, its teardown does not use
+	// shared storage.
 	Discarded bool `json:"discarded,omitempty"`
-	// Released is set along with Discarded if the host is not fenced. The teardown then does close the shared disks properly.
+	// Released is set along with Discarded if the host is not fenced. The teardown then closes the shared disks cleanly.
 	Released bool `json:"released,omitempty"`
 	// Lock is set while the VM is being migrated.
 	Lock *Lock `json:"lock,omitempty"`

@@ -103,7 +103,7 @@ func checkEpochTables(ns *namespace) Finding {
 		case err != nil && family == nftables.TableFamilyBridge:
 			return Finding{name, Warn, fmt.Sprintf("without CONFIG_NF_TABLES_BRIDGE, VMs that boot from Ceph cannot have bridged interfaces: %v", err)}
 		case err != nil:
-			return finding(name, detail, fmt.Errorf("VMs that can fail over need CONFIG_NF_TABLES_ARP and CONFIG_NF_TABLES_IPV4 for their public addresses: %w", err))
+			return finding(name, detail, fmt.Errorf("VMs that boot from Ceph need CONFIG_NF_TABLES_ARP and CONFIG_NF_TABLES_IPV4 for their public addresses: %w", err))
 		}
 	}
 	return finding(name, detail, nil)

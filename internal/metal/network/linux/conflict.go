@@ -44,7 +44,7 @@ func (n *Network) watchAddresses(ctx context.Context) {
 		err := errors.Join(n.shared.sendNotices(), n.probeRound(ctx, cs))
 		newFault := rounds.record(err)
 		if newFault {
-			n.Log.Warn("failed to check for address conflicts; retrying", "error", err)
+			n.Log.Warn("failed to check for address conflicts or to send failover notices; retrying", "error", err)
 		}
 		n.setConflicts(cs.conflicts())
 		pause(ctx, time.Until(end))

@@ -23,18 +23,19 @@ import (
 // drop the packets for that set.
 //
 // The broadcasts are unauthenticated, so each affects only what the VM has on the LAN that it arrives from. Only
-// a running daemon ends a yield, so that a forged one does no lasting harm and a genuine one outlasts its sender.
+// a running daemon ends a yield, so a forged broadcast does no lasting harm, and a genuine one stays in effect even if
+// its sender dies.
 
-// yieldRounds is for how many rounds a claim stays yielded after the last broadcast. Unlike a clock, rounds leave a
-// daemon that has just started or thawed the time to isolate its stale VMs.
+// yieldRounds is the number of rounds that a claim stays yielded after the last broadcast. Counting rounds instead of
+// elapsed time lets a daemon that was stopped or frozen isolate its stale VMs before their yields end.
 const yieldRounds = int(10 * time.Minute / roundDuration)
 
 // errYielded is the fault of a VM while one of its claims is yielded.
 var errYielded = errors.New("the host is dropping traffic of the virtual machine, because another machine on the LAN reports that it has failed over; " +
-	"that ends 10 minutes after the last report")
+	"traffic resumes 10 minutes after the last report")
 
-// epochTag is a hash of a VM's ID, followed by its epoch in network byte order. It is zero for a VM that
-// cannot fail over.
+// epochTag is a hash of a VM's ID, followed by its epoch in network byte order. It is zero for a VM with
+// a local boot disk.
 type epochTag [6]byte
 
 const tagHashBytes = 4
@@ -112,7 +113,7 @@ type epochs struct {
 	claims map[string]epochClaim
 	// yields outlast a firewall reload, which empties the sets.
 	yields map[epochClaim]yield
-	// tables has a key for each table that exists, which it does only while it has claims.
+	// tables has a key for each table that exists. A table exists only while it has claims.
 	tables map[nftables.TableFamily]*appliedTable
 	// notifiedAt has the time of the last notice for each claim.
 	notifiedAt map[epochClaim]time.Time
@@ -193,7 +194,8 @@ func (s *shared) setClaims(slot int, claims []epochClaim) error {
 		return err
 	}
 	s.forgetFormerClaims()
-	if veth := s.network.veth(slot); next[veth] != previous[veth] {
+	veth := s.network.veth(slot)
+	if next[veth] != previous[veth] {
 		// The VM may have been on another host in between.
 		maps.DeleteFunc(s.announced, func(e entry, _ string) bool { return e.addr == next[veth].Address })
 	}
@@ -249,7 +251,7 @@ func (s *shared) ageYields() error {
 		y.quietRounds++
 		e.yields[claim] = y
 		if y.quietRounds == yieldRounds {
-			s.network.Log.Warn("no other host reports a VM anymore; passing its traffic again", "link", claim.Link)
+			s.network.Log.Warn("the failover notices for a VM have stopped; passing its traffic again", "link", claim.Link)
 		}
 	}
 	if err := s.ensureEpochTables(); err != nil {

@@ -131,7 +131,8 @@ func (e epochRules) buildRouted(r *ruleset, yielded *nftables.Set) {
 	notices := e.fromUplink(r, nftables.ChainHookInput, isNotice)
 	source := loadBytes(ipSourceOffset, 4)
 	for _, claim := range e.Claims {
-		// The address passes through the header, because nft lists any other key in a form that it cannot load again.
+		// Write the address into the header and load the set's key from there. nft lists a key from any other source in
+		// a form that it cannot load again.
 		setSource := []expr.Any{
 			&expr.Immediate{Register: 1, Data: claim.Address.AsSlice()},
 			&expr.Payload{OperationType: expr.PayloadWrite, SourceRegister: 1, Base: expr.PayloadBaseNetworkHeader, Offset: ipSourceOffset, Len: 4},

@@ -53,7 +53,7 @@ func (s *shared) sendNotices() (err error) {
 	return err
 }
 
-// notify leaves the claim due until it has reached a link.
+// notify sends the notices for a claim. The claim stays due until one of them has been sent.
 func (s *shared) notify(claim epochClaim) error {
 	plan := s.planRoutedNotices
 	if claim.isBridged() {
@@ -98,7 +98,7 @@ func (s *shared) planBridgedNotices(claim epochClaim) (all []notice, _ error) {
 	for _, uplink := range v.uplinksOf(bridge) {
 		state, err := s.network.host.linkInfo(uplink.Attrs().Name, unix.IFLA_INFO_SLAVE_DATA, unix.IFLA_BRPORT_STATE)
 		if err != nil {
-			return all, err
+			return all, fmt.Errorf("read the state of bridge port %s: %w", uplink.Attrs().Name, err)
 		}
 		n := notice{uplink, noticeEtherType, slices.Concat(claim.subject(), claim.Tag[:])}
 		carried := true

@@ -47,7 +47,7 @@ func (t TPM) Configure(cmd *exec.Cmd, uid, gid int) (control *os.File, err error
 	return confine(cmd, uid, gid)
 }
 
-// confine makes cmd run as a VM's user and without a network. It returns a connection to the descriptor 3 of cmd.
+// confine makes cmd run as a VM's user and without a network. It returns a connection to descriptor 3 of cmd.
 func confine(cmd *exec.Cmd, uid, gid int) (*os.File, error) {
 	fds, err := unix.Socketpair(unix.AF_UNIX, unix.SOCK_STREAM|unix.SOCK_CLOEXEC, 0)
 	if err != nil {
@@ -88,11 +88,12 @@ func startTPM(p Plan, claim *Claim) error {
 		return err
 	}
 	if p.TPM.SaveSocket == "" {
-		err = inheritAs(int(control.Fd()), TPMFD)
-	} else if err = startProxy(p, control); err != nil {
-		err = fmt.Errorf("start the proxy: %w", err)
+		return errors.Join(inheritAs(int(control.Fd()), TPMFD), inheritAs(lifeline, lifelineFD))
 	}
-	return errors.Join(err, inheritAs(lifeline, lifelineFD))
+	if err := startProxy(p, control); err != nil {
+		return fmt.Errorf("start the proxy: %w", err)
+	}
+	return inheritAs(lifeline, lifelineFD)
 }
 
 // startProxy runs this program as the proxy for swtpm's control connection, and gives QEMU a connection to the proxy.
