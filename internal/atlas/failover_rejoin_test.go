@@ -121,3 +121,27 @@ func TestHostJoinsFromAddressOfFencedHost(t *testing.T) {
 		o.eventually("the fence is lifted", o.fencesLeft)
 	})
 }
+
+func TestMachineThatIsStillJoiningDoesNotInheritFence(t *testing.T) {
+	withFailover(t, func(t *testing.T, o *outage) {
+		old := o.Host("h1")
+		o.freeze("h1")
+		o.SetCephFaults(atlastest.CephFaults{Down: true})
+		o.removeHost("h1")
+		machine := o.NewHost("new", atlastest.Capacity(4096))
+		machine.SetStorageRoute(netip.MustParseAddr("198.51.100.2"), "")
+		machine.SetDown(true)
+		o.rename(old, "h4")
+		o.rename(machine, "h1")
+		o.rejoin("h1")
+		o.SetCephFaults(atlastest.CephFaults{})
+		o.failedOver("db", "h1")
+		machine.SetDown(false)
+		<-time.After(time.Minute)
+		old.SetPower(atlastest.On)
+		<-time.After(time.Minute)
+		if host := atlastest.Get(o.Region, atlas.Hosts, "h1"); !atlas.HostReady(host) || len(o.Blocked()) != 1 {
+			t.Errorf("Ceph blocks %v, and the new host has the conditions %+v", o.Blocked(), host.Status.Conditions)
+		}
+	})
+}

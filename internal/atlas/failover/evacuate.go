@@ -366,11 +366,16 @@ func (e *evacuation) block(ctx context.Context, disks []disk) error {
 			return atlas.Fences.Update(tx, e.fence)
 		}
 		fence := &atlas.Fence{Metadata: store.Metadata{Name: e.name}, Status: atlas.FenceStatus{Addresses: needed}}
-		if e.host != nil {
+		// A host that has never reported has used no disk. The fence is for its removed namesake, which may be another machine.
+		isJoining := e.host != nil && len(e.host.Status.Versions) == 0
+		if e.host != nil && !isJoining {
 			fence.Status.HostUID = e.host.UID
 		}
 		if err := atlas.Fences.Create(tx, fence); err != nil {
 			return fmt.Errorf("store the fence: %w", err)
+		}
+		if isJoining {
+			return errors.Join(atlas.RequireFenceCheck(tx, &e.host.Status), atlas.Hosts.Update(tx, e.host))
 		}
 		return setFenced(tx, e.name, reasonUnconfirmed, "waiting for Ceph to confirm that it blocks the host; no VM moves before that")
 	})
