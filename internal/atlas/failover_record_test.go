@@ -7,6 +7,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
+	"freehold.dev/freehold/internal/atlas/atlastest"
 )
 
 func (o *outage) setRecordDamaged(name string, damaged bool) {
@@ -128,4 +129,16 @@ func TestFailoverDuringUpgrade(t *testing.T) {
 			})
 		})
 	}
+}
+
+func TestVMThatEveryHostRefusesSaysWhy(t *testing.T) {
+	withFailover(t, func(_ *testing.T, o *outage) {
+		o.kill("h1")
+		o.reach("recover", o.inject("/recover", atlastest.LoseRequest, "h2"))
+		o.setRecordDamaged("db", true)
+		o.Host("h2").Intercept(nil)
+		o.says("db", "cannot read the record")
+		o.setRecordDamaged("db", false)
+		o.has("db", "old", "old")
+	})
 }

@@ -133,8 +133,12 @@ func (r *run) describeRecovery(ctx context.Context) (metalv1.Recovery, error) {
 
 // recoveryRefused tries another host if this one keeps refusing the VM. v is the verdict of an ordinary recovery.
 func (r *run) recoveryRefused(ctx context.Context, v verdict, refusal error) (verdict, error) {
-	if time.Since(r.vm.Status.Failover.At) < atlas.KeyPatience {
-		return v, nil // the host may only lack its keys
+	failover := r.vm.Status.Failover
+	if time.Since(failover.At) < atlas.KeyPatience { // the host may only lack its keys
+		if len(failover.RefusedBy) > 0 { // every host may be refusing the VM in turn
+			v.message += "; " + r.failed(refusal).message
+		}
+		return v, nil
 	}
 	if r.vm.Deleting() {
 		return verdict{}, r.updateAndRequeue(ctx, finishRecovery)
