@@ -128,7 +128,9 @@ func FailoverVolumes(r store.Reader, vm *VM) (list []*Volume, _ error) {
 			return nil, err
 		}
 		_, onSameHost := Reserved(vm, v.Status.Host)
-		mayBeAttaching := onSameHost && v.Status.VirtualMachine == ""
+		contested := len(v.Status.StrayCopies) > 0 && !slices.Contains(vm.Status.Volumes, name)
+		heldBack := contested || DataPool(v) != v.Spec.StoragePool // a failover must not attach it either
+		mayBeAttaching := onSameHost && v.Status.VirtualMachine == "" && !heldBack
 		belongs := AwaitsRecovery(vm) || v.Status.VirtualMachine == vm.Name || mayBeAttaching
 		if belongs && !local {
 			list = append(list, v)
@@ -146,6 +148,7 @@ func HandOverVolumes(tx store.Tx, vm *VM) error {
 	}
 	for _, v := range volumes {
 		v.Status.Host = vm.Status.Host
+		v.Status.VirtualMachine = vm.Name // so that no other VM is recovered with it
 		v.Status.State = atlasv1.VolumeAttaching
 		v.Status.Recovering = true
 		if err := SaveVolume(tx, v); err != nil {

@@ -114,7 +114,7 @@ func (d *decision) next() step {
 	case d.failingOver != nil:
 		s.State = atlasv1.VolumeAttaching
 		next := d.reassure(waiting(reasonAttaching, "VM %s is failing over", d.failingOver.Name))
-		if d.hasRemainsOfMove(s.Host) {
+		if d.hasRemainsOfMove(s.Host) || d.hasDetachedCopy(s.Host) {
 			return next.send(doDelete, s.Host) // the host would refuse to recover the VM
 		}
 		return next
@@ -167,6 +167,15 @@ func (d *decision) mustRecover() bool {
 // hasRemainsOfMove reports whether host has one end of a move in a shared pool, which holds no data of its own.
 func (d *decision) hasRemainsOfMove(host string) bool {
 	return d.has(host, metalv1.VolumeExported, metalv1.VolumeReceiving, metalv1.VolumeReceived) && d.copies[host].StoragePool != ""
+}
+
+// hasDetachedCopy reports whether host has the volume in its shared pool, but no VM there holds it.
+func (d *decision) hasDetachedCopy(host string) bool {
+	seen := d.copies[host]
+	if seen == nil || seen.State != metalv1.VolumeReady {
+		return false
+	}
+	return seen.VirtualMachineID == "" && seen.StoragePool != "" && seen.StoragePool == d.status.StoragePool
 }
 
 // recover has the volume's new host take it over from a lost one.
