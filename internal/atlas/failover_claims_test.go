@@ -1,6 +1,9 @@
 package atlas_test
 
 import (
+	"net/http"
+	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -9,6 +12,7 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
+	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func TestVolumeIsRecoveredWithOnlyOneVM(t *testing.T) {
@@ -78,5 +82,50 @@ func TestVMIsRecoveredOnHostThatHasItsVolume(t *testing.T) {
 		<-time.After(10 * time.Second)
 		o.recovers()
 		o.has("db", "old", "old")
+	})
+}
+
+// The server cannot know whether the host has attached the volume to a VM that stays there.
+func TestVolumeIsAttachedJustBeforeHostIsLost(t *testing.T) {
+	for name, lose := range map[string]func(*outage){
+		"detached at once": func(o *outage) { o.kill("h1") },
+		"detached later": func(o *outage) {
+			o.freeze("h1")
+			o.volumeIs("Unknown")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withDetachedVolume(t, func(_ *testing.T, o *outage) {
+				o.neverLosesVolumes()
+				id := o.createOn("h1", "web", inCeph).Status.ID
+				var attached atomic.Bool
+				o.Host("h1").Intercept(func(req *http.Request) atlastest.Fault {
+					if attached.Load() {
+						return atlastest.LoseRequest
+					}
+					if strings.HasSuffix(req.URL.Path, id+"/volumes") {
+						attached.Store(true)
+						return atlastest.LoseResponse
+					}
+					return atlastest.NoFault
+				})
+				o.must(o.tryUpdate("web", attachData))
+				o.copyIsHeld("h1")
+				lose(o)
+				o.must(o.tryUpdate("web", detachData))
+				o.failedOver("db", "h1")
+				<-time.After(time.Minute)
+				o.recovers()
+				o.volumeSettles("ceph", "")
+			})
+		})
+	}
+}
+
+func (o *outage) copyIsHeld(host string) {
+	o.t.Helper()
+	wait.Until(o.t, "a VM holds the copy on "+host, func() ([]metalv1.Volume, bool) {
+		copies := o.Host(host).Volumes()
+		return copies, len(copies) == 1 && copies[0].VirtualMachineID != ""
 	})
 }

@@ -121,6 +121,7 @@ func (d *decision) next() step {
 	case d.silent(s.Host) && atlas.HostResponds(d.hosts[s.Host]):
 		return d.awaitHost(s.Host)
 	case d.silent(s.Host):
+		presumeAttached(s, d.user)
 		s.State = atlasv1.VolumeUnknown
 		return d.reassure(unreachable(s.Host))
 	case d.mustRecover():

@@ -60,6 +60,7 @@ func MarkChanged(tx store.Tx, old, vm *atlas.VM) error {
 		case !slices.Contains(before, name):
 			clearReady(v, reasonAttaching, "waiting for VM "+vm.Name+" to attach the volume")
 		case !slices.Contains(after, name):
+			presumeAttached(&v.Status, old)
 			clearReady(v, reasonDetaching, "waiting for VM "+vm.Name+" to release the volume")
 		default:
 			continue
@@ -69,6 +70,15 @@ func MarkChanged(tx store.Tx, old, vm *atlas.VM) error {
 		}
 	}
 	return nil
+}
+
+// presumeAttached makes vm, which may be nil, the holder of a volume that it has been offered, until the host says
+// otherwise. If the host is lost first, the volume is not taken from a guest that may have it open.
+func presumeAttached(s *atlasv1.VolumeStatus, vm *atlas.VM) {
+	offered := s.State == atlasv1.VolumeAttaching && s.VirtualMachine == ""
+	if offered && vm != nil && vm.Status.Host == s.Host {
+		s.VirtualMachine = vm.Name
+	}
 }
 
 // Set has the volumes that a VM names or still holds.
