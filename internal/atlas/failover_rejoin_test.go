@@ -122,26 +122,51 @@ func TestHostJoinsFromAddressOfFencedHost(t *testing.T) {
 	})
 }
 
-func TestMachineThatIsStillJoiningDoesNotInheritFence(t *testing.T) {
-	withFailover(t, func(t *testing.T, o *outage) {
-		old := o.Host("h1")
-		o.freeze("h1")
-		o.SetCephFaults(atlastest.CephFaults{Down: true})
-		o.removeHost("h1")
-		machine := o.NewHost("new", atlastest.Capacity(4096))
-		machine.SetStorageRoute(netip.MustParseAddr("198.51.100.2"), "")
-		machine.SetDown(true)
-		o.rename(old, "h4")
-		o.rename(machine, "h1")
-		o.rejoin("h1")
-		o.SetCephFaults(atlastest.CephFaults{})
-		o.failedOver("db", "h1")
-		machine.SetDown(false)
-		<-time.After(time.Minute)
-		old.SetPower(atlastest.On)
-		<-time.After(time.Minute)
-		if host := atlastest.Get(o.Region, atlas.Hosts, "h1"); !atlas.HostReady(host) || len(o.Blocked()) != 1 {
-			t.Errorf("Ceph blocks %v, and the new host has the conditions %+v", o.Blocked(), host.Status.Conditions)
-		}
-	})
+// replaceBeforeFence freezes and removes h1 while Ceph is down, and has another machine join with its name. That is down at first.
+func (o *outage) replaceBeforeFence() (old, replacement *atlastest.Host) {
+	old = o.Host("h1")
+	o.freeze("h1")
+	o.SetCephFaults(atlastest.CephFaults{Down: true})
+	o.removeHost("h1")
+	replacement = o.NewHost("new", atlastest.Capacity(4096))
+	replacement.SetStorageRoute(netip.MustParseAddr("198.51.100.2"), "")
+	replacement.SetDown(true)
+	o.rename(old, "h4")
+	o.rename(replacement, "h1")
+	o.rejoin("h1")
+	return old, replacement
+}
+
+func TestNamesakeDoesNotInheritLaterFence(t *testing.T) {
+	for name, failOver := range map[string]func(*outage, *atlastest.Host){
+		"still joining": func(o *outage, _ *atlastest.Host) {
+			o.SetCephFaults(atlastest.CephFaults{})
+			o.failedOver("db", "h1")
+		},
+		"lost after it has joined": func(o *outage, replacement *atlastest.Host) {
+			replacement.SetDown(false)
+			o.says("db", "no longer has the VM")
+			replacement.SetDown(true)
+			o.SetCephFaults(atlastest.CephFaults{})
+			o.stays("db", "h1", "did not have the VM")
+			o.removeHost("h1")
+			o.failedOver("db", "h1")
+			o.rejoin("h1")
+		},
+	} {
+		t.Run(name, func(t *testing.T) {
+			withFailover(t, func(t *testing.T, o *outage) {
+				old, replacement := o.replaceBeforeFence()
+				failOver(o, replacement)
+				replacement.SetDown(false)
+				<-time.After(time.Minute)
+				old.SetPower(atlastest.On)
+				<-time.After(time.Minute)
+				host := atlastest.Get(o.Region, atlas.Hosts, "h1")
+				if !atlas.HostReady(host) || len(o.Blocked()) != 1 {
+					t.Errorf("Ceph blocks %v, and the new host has the conditions %+v", o.Blocked(), host.Status.Conditions)
+				}
+			})
+		})
+	}
 }

@@ -8,8 +8,10 @@ import (
 	"slices"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/placement"
+	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -103,6 +105,14 @@ func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 		return fmt.Sprintf("restore %s is in progress", s.Restore), nil
 	case s.Content != nil && len(s.Content.Files) == 0:
 		return "it boots a kernel that only its host has", nil
+	}
+	// Such a host may only have the name of the machine that runs the VM, so its return must not lift a fence.
+	difference, err := differences.Lookup(r, meta.ObjectReference{Kind: "VirtualMachine", Name: vm.Name})
+	if err != nil {
+		return "", fmt.Errorf("get the difference of VM %s: %w", vm.Name, err)
+	}
+	if difference != nil && difference.Status.Type == meta.DifferenceMissing {
+		return fmt.Sprintf("host %s did not have the VM when it last responded; delete that host with force to have the VM fail over", s.Host), nil
 	}
 	volumes, err := atlas.LookupVolumes(r, atlas.Union(atlas.VolumeNames(&vm.Spec), s.Volumes))
 	if err != nil {
