@@ -188,6 +188,9 @@ func deregister(tx store.Tx, host *atlas.Host) error {
 	if err := release(tx, host.Status.Registration); err != nil {
 		return err
 	}
+	if err := reserveName(tx, host); err != nil {
+		return err
+	}
 	return recordRemoval(tx, host.Name, nowAfter(host.Status.RegisteredAt))
 }
 

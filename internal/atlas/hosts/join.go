@@ -204,6 +204,9 @@ func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registratio
 	if err != nil {
 		return nil, err
 	}
+	if err := claimName(tx, csr.Name, registration.Address, csr.Fingerprint); err != nil {
+		return nil, err
+	}
 	if host, err = setRegistration(tx, host, csr.Name, registration); err != nil {
 		return nil, err
 	}

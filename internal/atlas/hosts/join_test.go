@@ -341,6 +341,25 @@ func TestDeleteAndRejoin(t *testing.T) {
 	})
 }
 
+func TestNameOfRemovedHostIsKeptForItsSharedDisks(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		original := f.machine("h1")
+		f.admit(original)
+		f.AddVM("db", "h1", func(vm *atlas.VM) { vm.Status.SharedDisk = true })
+		namesake := machine{&atlastest.Host{Name: "h1", Registration: f.machine("h2").Registration}, must(pki.NewKey())}
+		reinstalled := machine{original.Host, must(pki.NewKey())}
+		renumbered := machine{namesake.Host, reinstalled.key}
+		for _, m := range []machine{reinstalled, renumbered} {
+			f.call("DELETE /api/v1/hosts/h1?force=true", nil, 200, "")
+			f.join(namesake, f.token(nil).Status.Token, 409, "shared disks of VM db")
+			f.admit(m)
+		}
+		f.call("DELETE /api/v1/hosts/h1?force=true", nil, 200, "")
+		atlastest.Edit(f.Region, atlas.VMs, "db", func(vm *atlas.VM) { vm.Status.SharedDisk = false })
+		f.admit(machine{original.Host, must(pki.NewKey())})
+	})
+}
+
 func TestJoinAwaitsFenceCheck(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.admit(f.machine("h1"))
