@@ -2,12 +2,13 @@ package lease
 
 import (
 	"testing"
-	"testing/synctest"
 	"time"
+
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 func TestStepDownsAreLimited(t *testing.T) {
-	synctest.Test(t, func(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
 		var s StepDowns
 		for _, step := range []struct {
 			name  string
