@@ -50,7 +50,7 @@ func (o *outage) volumeSettles(pool, lost string) {
 	}
 }
 
-// returnsWithoutVolumes repairs a lost host, and checks that it has given up its volumes by the time that it is unblocked.
+// returnsWithoutVolumes repairs a lost host, and checks that it has released its volumes by the time that it is unblocked.
 func (o *outage) returnsWithoutVolumes(host string) {
 	o.t.Helper()
 	o.inject("DELETE /v1/volumes/", atlastest.LoseRequest, host)

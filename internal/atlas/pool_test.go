@@ -67,10 +67,7 @@ func (h *history) storage(name string) *atlas.StoragePool {
 }
 
 func (h *history) tryEditCeph(edit func(*poolSpec)) error {
-	pool := poolKind.Render(h.storage("ceph"))
-	edit(&pool.Spec)
-	_, err := poolKind.Update(h.t.Context(), h.Store, named("ceph"), &pool)
-	return err
+	return atlastest.TryUpdate(h.Region, poolKind, named("ceph"), func(pool *atlasv1.StoragePool) { edit(&pool.Spec) })
 }
 
 // poolIs waits until "READY REASON MESSAGE FAULTS" of a pool contains text.
@@ -385,10 +382,7 @@ func TestUnknownSharedDisksKeepTheirKeys(t *testing.T) {
 }
 
 func (h *history) tryChangePool(pool string) error {
-	v := volumeKind.Render(h.volume())
-	v.Spec.StoragePool = pool
-	_, err := volumeKind.Update(h.t.Context(), h.Store, named("data"), &v)
-	return err
+	return atlastest.TryUpdate(h.Region, volumeKind, named("data"), func(v *atlasv1.Volume) { v.Spec.StoragePool = pool })
 }
 
 // inPool waits until the volume has settled in a pool on a host.

@@ -149,10 +149,13 @@ func (h *history) deleteSnapshot(name string) error {
 }
 
 func (h *history) tryUpdate(name string, edit func(*atlas.VM)) error {
-	vm := h.vm(name)
-	edit(vm)
-	_, err := vmKind.Update(h.t.Context(), h.Store, named(name), new(vmKind.Render(vm)))
-	return err
+	return atlastest.TryUpdate(h.Region, vmKind, named(name), func(in *atlasv1.VirtualMachine) {
+		vm := &atlas.VM{Spec: in.Spec}
+		vm.Annotations = in.Metadata.Annotations
+		edit(vm)
+		in.Metadata.Annotations = vm.Annotations
+		in.Spec = vm.Spec
+	})
 }
 
 func TestSnapshotFollowsItsVM(t *testing.T) {

@@ -25,10 +25,7 @@ func (h *history) tryAddVolume(name string, spec atlasv1.VolumeSpec) error {
 func (h *history) addVolume() { h.must(h.tryAddVolume("data", atlasv1.VolumeSpec{SizeMiB: 1024})) }
 
 func (h *history) resizeVolume(mib int64) error {
-	v := volumeKind.Render(h.volume())
-	v.Spec.SizeMiB = mib
-	_, err := volumeKind.Update(h.t.Context(), h.Store, named("data"), &v)
-	return err
+	return atlastest.TryUpdate(h.Region, volumeKind, named("data"), func(v *atlasv1.Volume) { v.Spec.SizeMiB = mib })
 }
 
 func (h *history) deleteVolume() error {

@@ -10,6 +10,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/base64"
+	"errors"
 	"fmt"
 	"maps"
 	"net/http"
@@ -27,6 +28,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/reconcile"
+	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit"
 )
@@ -246,6 +248,21 @@ func Edit[S, T any](r *Region, kind store.Type[S, T], name string, edit func(*st
 		edit(obj)
 		return kind.Update(tx, obj)
 	})
+}
+
+// TryUpdate reads an object, edits it and writes it back through its definition, as a client does. It starts over if a
+// controller has changed the object in between.
+func TryUpdate[S, T any](r *Region, kind *resource.Definition[S, T], req resource.Request, edit func(*meta.Resource[S, T])) error {
+	for {
+		obj, err := kind.Read(r.t.Context(), r.Store, req.Ref)
+		if err != nil {
+			return err
+		}
+		edit(&obj)
+		if _, err := kind.Update(r.t.Context(), r.Store, req, &obj); !errors.Is(err, store.ErrConflict) {
+			return err
+		}
+	}
 }
 
 // Run creates a manager, passes it to each add function (typically a controller's Add method) and runs

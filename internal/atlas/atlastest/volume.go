@@ -165,7 +165,7 @@ func (h *Host) claimVolumes(vm string, list []metalv1.VolumeAttachment) *metalv1
 	return nil
 }
 
-// destroy removes the copy of a VM that a migration has given up, with its volumes.
+// destroy removes the copy of a VM that a migration no longer needs, with its volumes.
 func (h *Host) destroy(vm string) {
 	delete(h.vms, vm)
 	maps.DeleteFunc(h.volumes, func(_ string, v *volume) bool { return v.VirtualMachineID == vm })

@@ -49,9 +49,10 @@ func TestAdmission(t *testing.T) {
 
 		f.h2.SetDown(true)
 		f.restart()
-		m := Definition().Render(f.await(busy, atlasv1.MigrationCopying, "to respond"))
-		m.Spec.Host, m.Metadata.Finalizers = "h2", []string{}
-		_, err := Definition().Update(t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: busy}, Force: true}, &m)
+		f.await(busy, atlasv1.MigrationCopying, "to respond")
+		err := atlastest.TryUpdate(f.Region, Definition(), resource.Request{Ref: resource.Ref{Name: busy}, Force: true}, func(m *atlasv1.Migration) {
+			m.Spec.Host, m.Metadata.Finalizers = "h2", []string{}
+		})
 		if err == nil || !strings.Contains(err.Error(), "cannot be changed") || !strings.Contains(err.Error(), "locked the VM") {
 			t.Errorf("update: got %v, want errors for the spec and the finalizer", err)
 		}

@@ -140,14 +140,14 @@ func TestForcedRemovalLeaksNothing(t *testing.T) {
 		old := f.ready("web")
 		f.setReady("h1", false)
 		f.delete("web")
-		in := definition.Render(f.reason("web", reasonHostUnreachable, "freehold delete host h1 --force"))
-		in.Metadata = meta.Metadata{ResourceVersion: in.Metadata.ResourceVersion, Finalizers: []string{}}
+		f.reason("web", reasonHostUnreachable, "freehold delete host h1 --force")
+		removeFinalizers := func(in *atlasv1.VirtualMachine) {
+			in.Metadata = meta.Metadata{ResourceVersion: in.Metadata.ResourceVersion, Finalizers: []string{}}
+		}
 		req := resource.Request{Ref: resource.Ref{Name: "web"}}
-		_, err := definition.Update(t.Context(), f.Store, req, &in)
-		rejects(t, err, "metadata.finalizers")
+		rejects(t, atlastest.TryUpdate(f.Region, definition, req, removeFinalizers), "metadata.finalizers")
 		req.Force = true
-		_, err = definition.Update(t.Context(), f.Store, req, &in)
-		f.must(err)
+		f.must(atlastest.TryUpdate(f.Region, definition, req, removeFinalizers))
 		equal(t, "allocation", atlastest.Get(f.Region, atlas.Hosts, "h1").Status.Allocated, atlasv1.Allocation{})
 
 		f.AddHost("h2", atlastest.Capacity(4096))

@@ -2,7 +2,6 @@ package vms
 
 import (
 	"context"
-	"errors"
 	"net/netip"
 	"slices"
 	"strings"
@@ -124,13 +123,8 @@ func (f *fixture) create(name string, edits ...func(*spec)) {
 
 // tryUpdate reads a VM with the view role, edits it and writes it back.
 func (f *fixture) tryUpdate(name string, edit func(*spec)) error {
-	in := definition.Render(f.vm(name))
-	edit(&in.Spec)
-	_, err := definition.Update(f.t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: name}}, &in)
-	if errors.Is(err, store.ErrConflict) {
-		return f.tryUpdate(name, edit)
-	}
-	return err
+	req := resource.Request{Ref: resource.Ref{Name: name}}
+	return atlastest.TryUpdate(f.Region, definition, req, func(in *atlasv1.VirtualMachine) { edit(&in.Spec) })
 }
 
 func (f *fixture) update(name string, edit func(*spec)) {

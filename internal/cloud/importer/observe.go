@@ -234,7 +234,7 @@ func (o Observer) dialable(addresses []string) []string {
 }
 
 // mayHaveInstance reports whether a provider may still hold an instance of m that the user has not
-// given up. The server has a list of instances only for Atlas, and assumes that any other still exists.
+// abandoned. The server has a list of instances only for Atlas, and assumes that any other still exists.
 func (o Observer) mayHaveInstance(m *cloud.Machine) bool {
 	slot := cluster.Slot(m)
 	removal := o.Stored.Removals.Of(slot)
