@@ -97,9 +97,12 @@ func (r *ring[T]) since(n int) (entries []T, next int, closed bool) {
 	return slices.Clone(r.entries[max(n-r.first, 0):]), r.first + len(r.entries), r.closed
 }
 
-// follow calls f for each entry from sequence number n until the ring is closed or ctx is canceled.
+// follow calls f for each entry from sequence number n until the ring is closed or ctx is canceled. A ring that was
+// closed first is read to its end, because a machine that shuts down cancels its streams right after it closes its rings.
 func (r *ring[T]) follow(ctx context.Context, n int, f func(T) error) error {
-	for range r.notify.changes(ctx) {
+	for {
+		changed := r.notify.wait()
+		canceled := ctx.Err()
 		entries, next, closed := r.since(n)
 		for _, entry := range entries {
 			if err := f(entry); err != nil {
@@ -109,9 +112,12 @@ func (r *ring[T]) follow(ctx context.Context, n int, f func(T) error) error {
 		if closed {
 			return nil
 		}
+		if canceled != nil {
+			return canceled
+		}
 		n = next
+		await(ctx, changed)
 	}
-	return ctx.Err()
 }
 
 // serviceLogs holds the recent log lines of each service.

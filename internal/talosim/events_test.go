@@ -1,6 +1,7 @@
 package talosim
 
 import (
+	"context"
 	"slices"
 	"testing"
 )
@@ -21,6 +22,26 @@ func TestRingFollow(t *testing.T) {
 		return nil
 	})
 	if want := []int{2, 3, 4, 5}; err != nil || !slices.Equal(got, want) {
+		t.Errorf("follow = %v, %v; want %v", got, err, want)
+	}
+}
+
+func TestRingIsDrainedIfClosedBeforeCancellation(t *testing.T) {
+	r := &ring[int]{limit: 3}
+	r.add(0)
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	var got []int
+	err := r.follow(ctx, 0, func(i int) error {
+		got = append(got, i)
+		if i == 0 {
+			r.add(1)
+			r.close()
+			cancel()
+		}
+		return nil
+	})
+	if want := []int{0, 1}; err != nil || !slices.Equal(got, want) {
 		t.Errorf("follow = %v, %v; want %v", got, err, want)
 	}
 }
