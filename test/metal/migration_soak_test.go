@@ -250,8 +250,9 @@ func TestMigrationOverCorruptingLink(t *testing.T) {
 	corrupt := func() func() {
 		return c.source.filter("output", "tcp sport 9002 meta length > 4000 @th,1600,32 set 0xdeadbeef")
 	}
-	for _, step := range []string{"copy", "final-copy"} {
-		c.run(t, "cold/"+step, func() {
+	// The final copy is short enough to outrun a fault that is injected at its own step.
+	for name, step := range map[string]string{"copy": "copy", "final-copy": "stop"} {
+		c.run(t, "cold/"+name, func() {
 			c.interrupt(cold, step, fault{"corrupt", func(c *chaos) func() {
 				restore := corrupt()
 				return func() {
