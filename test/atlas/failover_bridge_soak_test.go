@@ -9,6 +9,7 @@ import (
 	"net/http"
 	"net/netip"
 	"os"
+	"os/exec"
 	"strings"
 	"testing"
 	"time"
@@ -55,6 +56,8 @@ func TestFailoverOfBridgedNIC(t *testing.T) {
 	staleBoot := s.bootIDAt(address)
 
 	s.stopMetald(lost)
+	reloadFirewall := func() { s.ip("netns exec %s nft flush ruleset", s.namespace(lost)) }
+	reloadFirewall()
 	s.partition(lost, s.cephAddress)
 	wait.Within(t, 3*time.Minute, "the VM runs on another host than "+lost, func() (atlasv1.VirtualMachineStatus, bool) {
 		vm := s.vm("nas")
@@ -65,12 +68,14 @@ func TestFailoverOfBridgedNIC(t *testing.T) {
 	}
 	// Both copies have the same MAC address, so only silence proves that the stale one does not answer.
 	s.freehold("stop vm nas --wait")
+	reloadFirewall()
 	if len(s.arpOwners(address)) > 0 {
-		t.Error("the stale guest still answers ARP requests")
+		t.Error("the stale guest still answers ARP requests after a firewall reload")
 	}
 
-	s.ip("netns exec %s nft flush ruleset bridge", s.namespace(lost))
-	wait.Until(t, "the stale guest answers without its host's rules, which shows that it was running", func() ([]string, bool) {
+	const removeFilters = `for port in $(ip -brief link show type tun master br0 | cut -d' ' -f1); do tc qdisc del dev $port clsact; done`
+	proctest.Run(s, exec.Command("ip", "netns", "exec", s.namespace(lost), "sh", "-ec", removeFilters))
+	wait.Until(t, "the stale guest answers without its host's filters, which shows that it was running", func() ([]string, bool) {
 		owners := s.arpOwners(address)
 		return owners, len(owners) > 0
 	})

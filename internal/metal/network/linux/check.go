@@ -11,7 +11,6 @@ import (
 	"slices"
 	"strings"
 
-	"github.com/google/nftables"
 	"github.com/vishvananda/netlink"
 	"golang.org/x/sys/unix"
 
@@ -50,7 +49,7 @@ func Check(ctx context.Context, prefix, uplink string) []Finding {
 		return all
 	}
 	defer ns.close()
-	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkEpochTables, checkInterlock, checkLimits, checkWireGuard} {
+	for _, try := range []func(*namespace) Finding{checkTap, checkVeth, checkTables, checkEpochFilters, checkInterlock, checkLimits, checkWireGuard} {
 		all = append(all, try(ns))
 	}
 	host, err := openNamespace(selfNamespace)
@@ -90,23 +89,10 @@ func checkTables(ns *namespace) Finding {
 	return finding("nftables", "load host and guest rules", err)
 }
 
-func checkEpochTables(ns *namespace) Finding {
-	const name, detail = "failover rules", "nftables families arp, ip and bridge"
-	example := epochs{claims: map[string]epochClaim{
-		"fh1":  {Link: "fh1", Address: netip.MustParseAddr("192.0.2.1")},
-		"fh1a": {Link: "fh1a"},
-	}}
-	for _, family := range epochFamilies {
-		rules := epochRules{Uplinks: []string{"eth0"}, Claims: example.claimsIn(family)}
-		_, err := ns.ensureTable(names{}.epochTable(family), nil, digest(rules), func(r *ruleset) { rules.build(r, &example) })
-		switch {
-		case err != nil && family == nftables.TableFamilyBridge:
-			return Finding{name, Warn, fmt.Sprintf("without CONFIG_NF_TABLES_BRIDGE, VMs that boot from Ceph cannot have bridged interfaces: %v", err)}
-		case err != nil:
-			return finding(name, detail, fmt.Errorf("VMs that boot from Ceph need CONFIG_NF_TABLES_ARP and CONFIG_NF_TABLES_IPV4 for their public addresses: %w", err))
-		}
-	}
-	return finding(name, detail, nil)
+func checkEpochFilters(*namespace) Finding {
+	var filters epochFilters
+	defer filters.close()
+	return finding("failover rules", "BPF tc filters with a map", filters.load())
 }
 
 func checkInterlock(ns *namespace) Finding {

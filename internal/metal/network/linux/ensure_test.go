@@ -62,7 +62,7 @@ func (m *testHost) tryDumpState(slot int) (string, error) {
 		all += strings.Join(lines, "\n") + "\n" + run(n, "nft list ruleset | sed '/elements = .*expires/d'")
 	}
 	all += run(m.host, `{ ip rule; ip -6 rule; } | grep -v local
-		for link in $(ip -br link | sed 's/[@ ].*//' | sort); do tc filter show dev $link ingress; tc filter show dev $link egress; done | sed 's/ id [0-9]*//'`)
+		for link in $(ip -br link | sed 's/[@ ].*//' | sort); do tc filter show dev $link ingress; tc filter show dev $link egress; done | sed -E 's/( id |-map-)[0-9]*//g'`)
 	return all, errors.Join(errs...)
 }
 

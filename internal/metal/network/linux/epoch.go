@@ -4,7 +4,6 @@ import (
 	"crypto/sha256"
 	"encoding/binary"
 	"errors"
-	"fmt"
 	"maps"
 	"math"
 	"net"
@@ -12,15 +11,15 @@ import (
 	"slices"
 	"time"
 
-	"github.com/google/nftables"
+	"github.com/vishvananda/netlink"
 
 	"freehold.dev/freehold/internal/metal/network"
 )
 
 // A host whose processes are dead or frozen still answers ARP requests for its VMs and forwards their traffic.
 // To silence it after a failover, the VM's new host broadcasts the VM's epoch, in probes and in notices. When the
-// kernel sees a higher epoch than its own, it yields the claim: an nftables rule adds it to a set, and others
-// drop the packets for that set.
+// kernel sees a higher epoch than its own, it yields the claim: a tc filter notes that in a BPF map, and others
+// drop the claim's packets.
 //
 // The broadcasts are unauthenticated, so each affects only what the VM has on the LAN that it arrives from. Only
 // a running daemon ends a yield, so a forged broadcast does no lasting harm, and a genuine one stays in effect even if
@@ -65,14 +64,6 @@ type epochClaim struct {
 
 func (c epochClaim) isBridged() bool { return !c.Address.IsValid() }
 
-// subject returns the address that the claim is about.
-func (c epochClaim) subject() []byte {
-	if c.isBridged() {
-		return c.MAC[:]
-	}
-	return c.Address.AsSlice()
-}
-
 // epochClaims returns the claims of want, which has none without an epoch.
 func (n names) epochClaims(want network.Attachment) (all []epochClaim) {
 	if want.Epoch <= 0 {
@@ -102,21 +93,20 @@ func (n names) claimSlot(c epochClaim) int {
 
 // yield is what is known about a claim for which the kernel has seen a higher epoch.
 type yield struct {
-	heardAt time.Time
-	// quietRounds counts the rounds since then.
+	// broadcasts is the kernel's count when it was last read.
+	broadcasts uint64
+	// quietRounds counts the rounds since it last changed.
 	quietRounds int
 }
 
-// epochs is the state of the host's epoch tables.
+// epochs is the state of the host's claims.
 type epochs struct {
 	// claims are keyed by link. An isolated slot keeps its claims, so that it still notices a failover.
 	claims map[string]epochClaim
-	// yields outlast a firewall reload, which empties the sets.
 	yields map[epochClaim]yield
-	// tables has a key for each table that exists. A table exists only while it has claims.
-	tables map[nftables.TableFamily]*appliedTable
 	// notifiedAt has the time of the last notice for each claim.
 	notifiedAt map[epochClaim]time.Time
+	filters    epochFilters
 }
 
 func (e *epochs) isYielded(claim epochClaim) bool {
@@ -124,23 +114,28 @@ func (e *epochs) isYielded(claim epochClaim) bool {
 	return ok && y.quietRounds < yieldRounds
 }
 
-// claimsIn returns the claims that the table of a family has, sorted by link.
-func (e *epochs) claimsIn(family nftables.TableFamily) (all []epochClaim) {
-	for _, link := range slices.Sorted(maps.Keys(e.claims)) {
-		claim := e.claims[link]
-		if claim.isBridged() == (family == nftables.TableFamilyBridge) {
-			all = append(all, claim)
+// adoptEpochs continues with the state of a previous process. It drops the claims whose link is missing.
+func (s *shared) adoptEpochs(v *view) error {
+	e := &s.epochs
+	e.filters.names = s.network.names
+	if err := e.filters.adopt(v); err != nil {
+		return err
+	}
+	stored, err := e.filters.read()
+	if err != nil {
+		return err
+	}
+	e.claims = map[string]epochClaim{}
+	e.yields = map[epochClaim]yield{}
+	e.notifiedAt = map[epochClaim]time.Time{}
+	for key, value := range stored {
+		claim := value.claim(key)
+		if v.index(claim.Link) != 0 {
+			e.claims[claim.Link] = claim
 		}
 	}
-	return all
-}
-
-// adoptEpochs continues with the state of a previous process. It drops the claims whose link is missing, which come
-// from a saved ruleset.
-func (s *shared) adoptEpochs(stored epochs) {
-	maps.DeleteFunc(stored.claims, func(link string, _ epochClaim) bool { return s.view.index(link) == 0 })
-	s.epochs = stored
-	s.forgetFormerClaims()
+	s.recordYields(stored)
+	return nil
 }
 
 func (s *shared) forgetFormerClaims() {
@@ -189,7 +184,7 @@ func (s *shared) setClaims(slot int, claims []epochClaim) error {
 		return nil
 	}
 	s.epochs.claims = next
-	if err := s.ensureEpochTables(); err != nil {
+	if err := s.ensureClaims(); err != nil {
 		s.epochs.claims = previous // roll back so that the next call retries
 		return err
 	}
@@ -202,41 +197,71 @@ func (s *shared) setClaims(slot int, claims []epochClaim) error {
 	return nil
 }
 
-// ensureEpochTables writes or deletes the epoch tables. Unchanged claims stay yielded.
-func (s *shared) ensureEpochTables() (err error) {
-	for _, family := range epochFamilies {
-		err = errors.Join(err, s.ensureEpochTable(family))
-	}
-	return err
-}
-
-func (s *shared) ensureEpochTable(family nftables.TableFamily) error {
+// ensureClaims writes the claims to the kernel. Unchanged claims stay yielded. The uplinks lose their filters with
+// the last claim to a public address.
+func (s *shared) ensureClaims() error {
 	e := &s.epochs
-	rules := epochRules{Prefix: s.network.Prefix, Uplinks: s.info.uplinks, Claims: e.claimsIn(family)}
-	if len(rules.Claims) == 0 {
-		return s.deleteEpochTable(family)
+	if err := e.filters.load(); err != nil {
+		return err
 	}
-	yielded := slices.DeleteFunc(slices.Clone(rules.Claims), func(c epochClaim) bool { return !e.isYielded(c) })
-	applied, err := s.network.host.ensureTable(s.network.epochTable(family), e.tables[family], digest([]any{rules, yielded}), func(r *ruleset) {
-		r.err = s.readYields()
-		rules.build(r, e)
-	})
+	stored, err := e.filters.read()
 	if err != nil {
-		return fmt.Errorf("install the %s rules for failover: %w", epochFamilyName(family), err)
+		return err
 	}
-	e.tables[family] = applied
+	s.recordYields(stored)
+	if err := e.filters.write(stored, s.claimEntries()); err != nil {
+		return err
+	}
+	maps.DeleteFunc(e.yields, func(c epochClaim, _ yield) bool { return !e.isYielded(c) })
+	var uplinks []probeLink
+	hasAddress := slices.ContainsFunc(slices.Collect(maps.Values(e.claims)), func(c epochClaim) bool { return !c.isBridged() })
+	if hasAddress {
+		uplinks = s.inspectLAN().uplinks
+	}
+	return e.filters.keepOnly(s.view, uplinks)
+}
+
+// ensureRoutedFilters installs the epoch filters on a veth and, if it has a claim, on the uplinks. Every veth needs
+// them, because a stale VM can send to its neighbors.
+func (s *shared) ensureRoutedFilters(veth netlink.Link) error {
+	f := &s.epochs.filters
+	if err := f.veth.ensureFiltersAs(f.id, s.view, veth); err != nil {
+		return err
+	}
+	if _, claimed := s.epochs.claims[veth.Attrs().Name]; !claimed {
+		return nil
+	}
+	for _, uplink := range s.inspectLAN().uplinks {
+		f.uplinks[uplink.Attrs().Index] = true
+		if err := f.uplink.ensureFiltersAs(f.id, s.view, uplink.Link); err != nil {
+			return err
+		}
+	}
 	return nil
 }
 
-func (s *shared) deleteEpochTable(family nftables.TableFamily) error {
-	if _, exists := s.epochs.tables[family]; !exists {
-		return nil // the kernel may lack the family
+// claimEntries returns what the BPF map should contain.
+func (s *shared) claimEntries() map[claimKey]claimValue {
+	e := &s.epochs
+	entries := map[claimKey]claimValue{}
+	for _, link := range slices.Sorted(maps.Keys(e.claims)) {
+		claim := e.claims[link]
+		index := s.view.index(link)
+		if claim.isBridged() && index == 0 {
+			continue // creating the port causes a repair
+		}
+		key, value := claim.entry(index)
+		// An isolated slot and one on standby can claim the same address. Only the former may be stale.
+		_, taken := entries[key]
+		if taken && !s.network.Isolated(s.network.claimSlot(claim)) {
+			continue
+		}
+		if e.isYielded(claim) {
+			value.Broadcasts = e.yields[claim].broadcasts
+		}
+		entries[key] = value
 	}
-	if err := s.network.host.deleteTable(s.network.epochTable(family)); err != nil {
-		return fmt.Errorf("remove the %s rules for failover: %w", epochFamilyName(family), err)
-	}
-	delete(s.epochs.tables, family)
-	return nil
+	return entries
 }
 
 // ageYields counts a round, and ends the yields that have been quiet for yieldRounds.
@@ -254,7 +279,7 @@ func (s *shared) ageYields() error {
 			s.network.Log.Warn("the failover notices for a VM have stopped; passing its traffic again", "link", claim.Link)
 		}
 	}
-	if err := s.ensureEpochTables(); err != nil {
+	if err := s.ensureClaims(); err != nil {
 		return err
 	}
 	s.publishYields()
@@ -263,25 +288,28 @@ func (s *shared) ageYields() error {
 
 // readYields records the claims that the kernel has yielded. The kernel does not report them by itself.
 func (s *shared) readYields() error {
-	// precision covers the rounding of the kernel's timers and the time that a read takes.
-	const precision = time.Second
-	e := &s.epochs
-	stored, err := s.network.readEpochTables(slices.Collect(maps.Keys(e.tables)))
+	stored, err := s.epochs.filters.read()
 	if err != nil {
 		return err
 	}
-	for claim, y := range stored.yields {
-		heardAgain := y.heardAt.After(e.yields[claim].heardAt.Add(precision))
+	s.recordYields(stored)
+	return nil
+}
+
+func (s *shared) recordYields(stored map[claimKey]claimValue) {
+	e := &s.epochs
+	for key, value := range stored {
+		claim := value.claim(key)
+		heardAgain := value.Broadcasts > e.yields[claim].broadcasts
 		if e.claims[claim.Link] != claim || !heardAgain {
 			continue
 		}
 		if !e.isYielded(claim) {
 			s.network.Log.Warn("a VM has failed over to another host; dropping its traffic", "link", claim.Link)
 		}
-		e.yields[claim] = y
+		e.yields[claim] = yield{broadcasts: value.Broadcasts}
 		s.publishYields()
 	}
-	return nil
 }
 
 // hasYielded reports whether the kernel has yielded a. The caller holds s.mu.

@@ -4,6 +4,7 @@ package linux
 
 import (
 	"errors"
+	"fmt"
 	"strings"
 	"testing"
 
@@ -17,6 +18,13 @@ func inEpoch(slot, epoch int) network.Attachment {
 	a := attachmentOf(slot, publicSpec(slot))
 	a.Probe = true
 	a.Epoch = epoch
+	return a
+}
+
+// withBothClaims returns an attachment with a public address and a NIC on br0.
+func withBothClaims(slot, epoch int) network.Attachment {
+	a := inEpoch(slot, epoch)
+	a.Bridged = bridgedInEpoch(slot, epoch).Bridged
 	return a
 }
 
@@ -104,6 +112,7 @@ func TestYieldedAddressStaysYielded(t *testing.T) {
 	if left := stale.host.run(t, "nft list ruleset"); left != "" {
 		t.Errorf("rules remain: %s", left)
 	}
+	stale.wantNoFilters()
 }
 
 func TestYieldedAddressIsNotAnnounced(t *testing.T) {
@@ -129,20 +138,75 @@ func TestYieldedAddressIsNotAnnounced(t *testing.T) {
 	stale.outside.mustReach(t, public.String(), 80, outside4)
 }
 
-func TestEpochRulesAreRestored(t *testing.T) {
-	m := newTestHost(t)
-	vm := inEpoch(1, 1)
-	vm.Bridged = bridgedInEpoch(1, 1).Bridged
-	m.attach(vm)
-	defer m.run()()
-	for family, chain := range map[string]string{"arp": "output", "ip": "postrouting", "bridge": "prerouting"} {
-		table := family + " " + m.net.table()
-		want := m.host.run(t, "nft list table "+table)
-		for _, damage := range []string{"delete table " + table, "flush chain " + table + " " + chain} {
-			m.host.run(t, "nft "+damage)
-			wait.Until(t, "the table is restored after "+damage, func() (string, bool) {
-				got, _ := m.host.try("nft list table " + table)
-				return got, got == want && strings.Contains(got, "drop")
+func TestEpochFiltersAreRestored(t *testing.T) {
+	stale, next := bridgedHosts(t)
+	old := stale.startBridged(withBothClaims(1, 1), 80)
+	next.attach(withBothClaims(1, 2))
+	pathtest.Must(t, next.net.Remove(t.Context(), 1))
+	port := stale.net.port(1, 0)
+	stale.awaitYield(port, stale.net.veth(1))
+	defer stale.run()()
+	for _, link := range []string{"br0", port, stale.net.veth(1)} {
+		list := fmt.Sprintf("tc filter show dev %[1]s ingress; tc filter show dev %[1]s egress", link)
+		want := stale.host.run(t, list)
+		stale.host.run(t, "tc qdisc del dev "+link+" clsact")
+		wait.Until(t, "the filters of "+link+" are restored", func() (string, bool) {
+			got := stale.host.run(t, list)
+			return got, strings.Count(got, "freehold") == strings.Count(want, "freehold")
+		})
+	}
+	next.wantAnswer(1, false, "after the repair")
+	checkFrames(t, old.namespace, stale.outside)
+}
+
+func TestEpochFiltersShareTheUplink(t *testing.T) {
+	stale := newTestHost(t)
+	next := stale.joinLAN()
+	stale.host.run(t, "tc qdisc add dev eth0 ingress")
+	_, err := stale.net.Ensure(t.Context(), inEpoch(1, 1))
+	if err == nil || !strings.Contains(err.Error(), "ingress qdisc") {
+		t.Errorf("got %v, want an error about the ingress qdisc", err)
+	}
+	stale.attach(inEpoch(2, 0))
+
+	stale.host.run(t, `tc qdisc del dev eth0 ingress; tc qdisc add dev eth0 clsact
+		tc filter add dev eth0 ingress prio 1 protocol ip u32 match ip dport 9 0xffff classid 1:1`)
+	want := stale.host.run(t, "tc filter show dev eth0 ingress")
+	stale.attach(inEpoch(1, 1))
+	next.attach(inEpoch(1, 2))
+	pathtest.Must(t, stale.net.Remove(t.Context(), 1))
+	if got := stale.host.run(t, "tc filter show dev eth0 ingress; tc filter show dev eth0 egress"); got != want {
+		t.Errorf("the uplink's filters differ:\n%s", diff(want, got))
+	}
+}
+
+func TestDeadHostYieldsDespiteFirewallReload(t *testing.T) {
+	for _, ruleset := range []string{"empty", "saved without the VM", "saved with the VM"} {
+		for _, when := range []string{"before", "after"} {
+			t.Run(ruleset+", "+when+" the failover", func(t *testing.T) {
+				stale, next := bridgedHosts(t)
+				saved := map[string]string{}
+				stale.attach(withBothClaims(2, 1))
+				saved["saved without the VM"] = stale.host.run(t, "nft list ruleset")
+				old := stale.startBridged(withBothClaims(1, 1), 80)
+				saved["saved with the VM"] = stale.host.run(t, "nft list ruleset")
+				reload := "nft -f - <<EOF\nflush ruleset\n" + saved[ruleset] + "EOF"
+				stale.net.Close()
+
+				if when == "before" {
+					stale.host.run(t, reload)
+					stale.outside.mustReach(t, "192.0.2.201", 80, outside4)
+				}
+				next.attach(withBothClaims(1, 2))
+				pathtest.Must(t, next.net.Remove(t.Context(), 1))
+				stale.awaitYield(stale.net.veth(1), stale.net.port(1, 0))
+				if when == "after" {
+					stale.host.run(t, reload)
+				}
+				next.wantAnswer(1, false, "the stale address")
+				next.wantAnswer(2, true, "another address of the dead host")
+				checkFrames(t, old.namespace, stale.outside)
+				checkFrames(t, stale.outside, old.namespace)
 			})
 		}
 	}

@@ -28,14 +28,22 @@ func (n names) checkedMark() uint32   { return n.uncheckedMark() + 1 }
 // Offsets in struct __sk_buff.
 const (
 	skbMark           = 8
+	skbProtocol       = 16
 	skbVLANPresent    = 20
 	skbPriority       = 32
 	skbIngressIfindex = 36
+	skbIfindex        = 40
 )
 
 // filterName identifies our tc filters. Change it along with their programs, so that the filters of
 // running VMs are replaced.
 const filterName = "freehold-2"
+
+// filterID distinguishes the filters of a link. One with another name and the same handle is outdated.
+type filterID struct {
+	name   string
+	handle uint32
+}
 
 // tcFilters holds the programs of tc filters, by tc parent.
 type tcFilters map[uint32]*ebpf.Program
@@ -83,6 +91,11 @@ func (t tcFilters) close() {
 
 // ensureFilters installs the tc filters on a link.
 func (t tcFilters) ensureFilters(v *view, link netlink.Link) error {
+	return t.ensureFiltersAs(filterID{name: filterName, handle: 1}, v, link)
+}
+
+func (t tcFilters) ensureFiltersAs(id filterID, v *view, link netlink.Link) error {
+	const maxPriority = 16
 	index := link.Attrs().Index
 	name := link.Attrs().Name
 	for parent, program := range t {
@@ -92,21 +105,48 @@ func (t tcFilters) ensureFilters(v *view, link netlink.Link) error {
 		}
 		if slices.ContainsFunc(filters, func(f netlink.Filter) bool {
 			b, ok := f.(*netlink.BpfFilter)
-			return ok && b.Name == filterName
+			return ok && b.Name == id.name
 		}) {
 			continue
 		}
-		clsact := netlink.QdiscAttrs{LinkIndex: index, Parent: netlink.HANDLE_CLSACT, Handle: netlink.MakeHandle(0xffff, 0)}
-		if err := v.QdiscAdd(&netlink.Clsact{QdiscAttrs: clsact}); err != nil && !errors.Is(err, unix.EEXIST) {
-			return fmt.Errorf("add clsact qdisc to %s: %w", name, err)
+		if err := v.ensureClsact(link); err != nil {
+			return err
 		}
-		err = v.FilterReplace(&netlink.BpfFilter{
-			FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: parent, Handle: 1, Priority: 1, Protocol: unix.ETH_P_ALL},
-			Fd:          program.FD(), Name: filterName, DirectAction: true,
-		})
+		// The kernel refuses a priority at which the operator has a filter of another kind or protocol.
+		for priority := uint16(1); priority <= maxPriority; priority++ {
+			err = v.FilterReplace(&netlink.BpfFilter{
+				FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: parent, Handle: id.handle, Priority: priority, Protocol: unix.ETH_P_ALL},
+				Fd:          program.FD(), Name: id.name, DirectAction: true,
+			})
+			if !errors.Is(err, unix.EINVAL) {
+				break
+			}
+		}
 		if err != nil {
 			return fmt.Errorf("add BPF filter to %s: %w", name, err)
 		}
+	}
+	return nil
+}
+
+// ensureClsact adds the qdisc that holds a link's filters.
+func (v *view) ensureClsact(link netlink.Link) error {
+	name := link.Attrs().Name
+	attrs := netlink.QdiscAttrs{LinkIndex: link.Attrs().Index, Parent: netlink.HANDLE_CLSACT, Handle: netlink.MakeHandle(0xffff, 0)}
+	err := v.QdiscAdd(&netlink.Clsact{QdiscAttrs: attrs})
+	if err == nil {
+		return nil
+	}
+	if !errors.Is(err, unix.EEXIST) {
+		return fmt.Errorf("add clsact qdisc to %s: %w", name, err)
+	}
+	qdiscs, err := v.QdiscList(link)
+	if err != nil {
+		return fmt.Errorf("list qdiscs of %s: %w", name, err)
+	}
+	// That qdisc would accept an egress filter, but run it on ingress.
+	if slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "ingress" }) {
+		return fmt.Errorf("add clsact qdisc to %s: it has an ingress qdisc; replace that with clsact, which takes the same filters", name)
 	}
 	return nil
 }

@@ -152,6 +152,7 @@ func (n *Network) Close() error {
 	clear(n.attachments)
 	n.shared.interlock.close()
 	n.shared.portFilters.close()
+	n.shared.epochs.filters.close()
 	n.host.close()
 	return nil
 }

@@ -4,7 +4,6 @@ import (
 	"encoding/binary"
 	"errors"
 	"fmt"
-	"net/netip"
 	"slices"
 	"time"
 
@@ -13,26 +12,14 @@ import (
 	"golang.org/x/sys/unix"
 )
 
-// A notice is a broadcast with the subject and the tag of a claim whose VM has failed over. For a public address, it is
-// an IPv4 packet on the uplink. For a bridged NIC, it is an Ethernet frame on the NIC's segment. Its source is the
-// host's own MAC address, so it never tells a switch where a VM is.
+// A notice is a broadcast with the MAC address and the tag of a bridged NIC whose VM has failed over, on the NIC's
+// segment. Its source is the host's own MAC address, so it never tells a switch where a VM is.
 
 const (
 	noticeInterval = 10 * time.Second
-	// These numbers are reserved for experiments and local use, by RFC 3692 and IEEE 802.
-	noticeProtocol  = 253
+	// noticeEtherType is reserved for experiments and local use by IEEE 802.
 	noticeEtherType = 0x88b5
 )
-
-// The layout of an IPv4 header without options.
-const (
-	ipChecksumOffset    = 10
-	ipSourceOffset      = 12
-	ipDestinationOffset = 16
-	ipHeaderBytes       = 20
-)
-
-var limitedBroadcast = netip.AddrFrom4([4]byte{255, 255, 255, 255})
 
 // notice is one frame to send.
 type notice struct {
@@ -46,7 +33,7 @@ func (s *shared) sendNotices() (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, claim := range s.epochs.claims {
-		if claim.Tag.hasFailedOver() && time.Since(s.epochs.notifiedAt[claim]) >= noticeInterval {
+		if claim.isBridged() && claim.Tag.hasFailedOver() && time.Since(s.epochs.notifiedAt[claim]) >= noticeInterval {
 			err = errors.Join(err, s.notify(claim))
 		}
 	}
@@ -55,11 +42,7 @@ func (s *shared) sendNotices() (err error) {
 
 // notify sends the notices for a claim. The claim stays due until one of them has been sent.
 func (s *shared) notify(claim epochClaim) error {
-	plan := s.planRoutedNotices
-	if claim.isBridged() {
-		plan = s.planBridgedNotices
-	}
-	notices, err := plan(claim)
+	notices, err := s.planNotices(claim)
 	for _, n := range notices {
 		sendErr := s.network.host.do(func() error { return broadcast(n.link, n.etherType, n.payload) })
 		if sendErr != nil {
@@ -71,21 +54,8 @@ func (s *shared) notify(claim epochClaim) error {
 	return err
 }
 
-func (s *shared) planRoutedNotices(claim epochClaim) (all []notice, _ error) {
-	if s.public[claim.Link] != claim.Address {
-		return nil, nil // on standby or isolated
-	}
-	packet := ipBroadcast(slices.Concat(claim.subject(), claim.Tag[:]))
-	for _, uplink := range s.inspectLAN().uplinks {
-		if s.view.isConnected(uplink.Link) {
-			all = append(all, notice{uplink.Link, unix.ETH_P_IP, packet})
-		}
-	}
-	return all, nil
-}
-
-// planBridgedNotices bypasses the bridge, which sends the host's frames only to the VLANs that the host is a member of.
-func (s *shared) planBridgedNotices(claim epochClaim) (all []notice, _ error) {
+// planNotices bypasses the bridge, which sends the host's frames only to the VLANs that the host is a member of.
+func (s *shared) planNotices(claim epochClaim) (all []notice, _ error) {
 	v := s.view
 	port, ok := v.links[claim.Link]
 	if !ok {
@@ -100,7 +70,7 @@ func (s *shared) planBridgedNotices(claim epochClaim) (all []notice, _ error) {
 		if err != nil {
 			return all, fmt.Errorf("read the state of bridge port %s: %w", uplink.Attrs().Name, err)
 		}
-		n := notice{uplink, noticeEtherType, slices.Concat(claim.subject(), claim.Tag[:])}
+		n := notice{uplink, noticeEtherType, slices.Concat(claim.MAC[:], claim.Tag[:])}
 		carried := true
 		if filtersVLANs(bridge) {
 			portVLANs, portErr := v.vlansOf(port)
@@ -134,24 +104,4 @@ func (n notice) inVLAN(in, out []*nl.BridgeVlanInfo) (notice, bool) {
 	tag := binary.BigEndian.AppendUint16(nil, vlan)
 	tag = binary.BigEndian.AppendUint16(tag, n.etherType)
 	return notice{n.link, unix.ETH_P_8021Q, slices.Concat(tag, n.payload)}, true
-}
-
-// ipBroadcast returns a packet of noticeProtocol. Its source is 0.0.0.0, which passes every reverse path filter.
-func ipBroadcast(payload []byte) []byte {
-	const versionAndLength, timeToLive = 0x45, 1
-	header := make([]byte, ipHeaderBytes)
-	header[0] = versionAndLength
-	binary.BigEndian.PutUint16(header[2:], uint16(ipHeaderBytes+len(payload)))
-	header[8] = timeToLive
-	header[9] = noticeProtocol
-	copy(header[ipDestinationOffset:], limitedBroadcast.AsSlice())
-	var sum uint32
-	for word := range slices.Chunk(header, 2) {
-		sum += uint32(binary.BigEndian.Uint16(word))
-	}
-	for sum > 0xffff {
-		sum = sum&0xffff + sum>>16
-	}
-	binary.BigEndian.PutUint16(header[ipChecksumOffset:], ^uint16(sum))
-	return slices.Concat(header, payload)
 }

@@ -3,9 +3,12 @@
 package linux
 
 import (
+	"encoding/binary"
 	"errors"
 	"fmt"
 	"net"
+	"net/netip"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -47,13 +50,44 @@ func (m *testHost) startBridged(want network.Attachment, port int) *guest {
 	return g
 }
 
-// awaitYield waits until the kernel has yielded a link of the host. It does not involve the daemon.
-func (m *testHost) awaitYield(family, key string) {
+// broadcasts returns the kernel's count for each yielded link of the host. It does not involve the daemon.
+func (m *testHost) broadcasts() map[string]uint64 {
 	m.t.Helper()
-	wait.Until(m.t, key+" is yielded", func() (string, bool) {
-		set := m.host.run(m.t, fmt.Sprintf("nft list set %s %s %s", family, m.net.table(), yieldedSet))
-		return set, strings.Contains(set, key)
-	})
+	v, err := m.host.view()
+	pathtest.Must(m.t, err)
+	defer v.Close()
+	filters := epochFilters{names: m.net.names}
+	defer filters.close()
+	pathtest.Must(m.t, filters.adopt(v))
+	stored, err := filters.read()
+	pathtest.Must(m.t, err)
+	counts := map[string]uint64{}
+	for key, value := range stored {
+		if value.Broadcasts > 0 {
+			counts[value.claim(key).Link] = value.Broadcasts
+		}
+	}
+	return counts
+}
+
+// awaitYield waits until the kernel has yielded the links.
+func (m *testHost) awaitYield(links ...string) {
+	m.t.Helper()
+	for _, link := range links {
+		wait.Until(m.t, link+" is yielded", func() (map[string]uint64, bool) {
+			counts := m.broadcasts()
+			return counts, counts[link] > 0
+		})
+	}
+}
+
+// wantNoFilters checks that none of the host's links has a BPF filter.
+func (m *testHost) wantNoFilters() {
+	m.t.Helper()
+	left := m.host.run(m.t, "for link in $(ip -br link | sed 's/[@ ].*//'); do tc filter show dev $link ingress; tc filter show dev $link egress; done")
+	if strings.Contains(left, "bpf") {
+		m.t.Errorf("filters remain: %s", left)
+	}
 }
 
 func (m *testHost) passRounds(count int) {
@@ -89,7 +123,7 @@ func TestDeadHostYieldsBridgedNIC(t *testing.T) {
 	}
 
 	current := next.startBridged(bridgedInEpoch(1, 3), 81)
-	stale.awaitYield("bridge", stale.net.port(1, 0))
+	stale.awaitYield(stale.net.port(1, 0))
 	checkFrames(t, old.namespace, stale.outside)
 	checkFrames(t, stale.outside, old.namespace)
 	current.mustReach(t, "192.0.2.202", 80, "192.0.2.201")
@@ -99,7 +133,6 @@ func TestDeadHostYieldsBridgedNIC(t *testing.T) {
 func TestDeadHostDropsRoutedPackets(t *testing.T) {
 	stale := newTestHost(t)
 	next := stale.joinLAN()
-	stale.host.run(t, "sysctl -qw net.ipv4.conf.all.rp_filter=1")
 	guests := map[int]*guest{}
 	for slot := 1; slot <= 2; slot++ {
 		link := stale.attach(inEpoch(slot, 1))
@@ -130,49 +163,56 @@ func TestDeadHostDropsRoutedPackets(t *testing.T) {
 	}
 	stale.net.Close()
 
-	next.attach(inEpoch(1, 2))
-	stale.awaitYield("ip", publicSpec(1).PublicIPv4.String())
+	link := next.attach(inEpoch(1, 2))
+	stale.awaitYield(stale.net.veth(1))
 	if arrives(1, dropTimeout) {
 		t.Error("the stale guest still sends from the public address")
 	}
 	if !arrives(2, wait.Timeout) {
 		t.Error("another guest of the dead host cannot send")
 	}
+
+	// Only the new copy reaches the other guest from the public address.
+	neighbor := publicSpec(2).PublicIPv4.String()
+	guests[2].forbid(t, "another guest of the dead host")
+	guests[1].sendForbidden(t, neighbor)
+	pathtest.Must(t, guests[2].do(func() (err error) {
+		collector, err = net.ListenPacket("udp4", ":9")
+		return err
+	}))
+	defer collector.Close()
+	flow, err := next.guest(1, link).static(link.Guest).dial(t.Context(), "udp4", neighbor+":9")
+	pathtest.Must(t, err)
+	defer flow.Close()
+	flows[1] = flow
+	if !arrives(1, wait.Timeout) {
+		t.Error("the new copy cannot send to another guest of the dead host")
+	}
 }
 
 func TestOnlyRunningDaemonEndsYield(t *testing.T) {
 	stale, next := bridgedHosts(t)
-	vm := func(epoch int) network.Attachment {
-		a := inEpoch(1, epoch)
-		a.Bridged = bridgedInEpoch(1, epoch).Bridged
-		return a
-	}
-	old := stale.startBridged(vm(1), 80)
-	next.attach(vm(2))
+	old := stale.startBridged(withBothClaims(1, 1), 80)
+	next.attach(withBothClaims(1, 2))
 	pathtest.Must(t, next.net.Remove(t.Context(), 1))
-	stale.awaitYield("bridge", stale.net.port(1, 0))
-	stale.awaitYield("ip", publicSpec(1).PublicIPv4.String())
-	if rules := stale.host.run(t, "nft list ruleset"); strings.Count(rules, "expires 36") != len(epochFamilies) {
-		t.Errorf("the kernel would end a yield within years:\n%s", rules)
-	}
+	port, veth := stale.net.port(1, 0), stale.net.veth(1)
+	stale.awaitYield(port, veth)
 	stale.passRounds(1)
 	stale.wantYieldFault(1, true, "at first")
 
-	// The daemon has been down for a year.
-	stale.host.run(t, "(echo flush ruleset; nft list ruleset) | sed -E 's/expires [0-9a-z]+/expires 3285d/' | nft -f -")
-	stale.restart()
-	stale.attach(vm(1))
-	stale.wantYieldFault(1, true, "after a restart")
 	stale.host.run(t, "nft flush ruleset")
-	stale.repair()
+	stale.restart()
+	stale.attach(withBothClaims(1, 1))
+	stale.wantYieldFault(1, true, "after a restart")
 	stale.passRounds(yieldRounds / 2)
 	checkFrames(t, old.namespace, stale.outside)
 
-	next.attach(vm(2))
+	before := stale.broadcasts()
+	next.attach(withBothClaims(1, 2))
 	pathtest.Must(t, next.net.Remove(t.Context(), 1))
-	wait.Until(t, "the notices have arrived", func() (string, bool) {
-		rules := stale.host.run(t, "nft list ruleset")
-		return rules, strings.Count(rules, "expires 36") == len(epochFamilies)
+	wait.Until(t, "the broadcasts have arrived", func() (map[string]uint64, bool) {
+		counts := stale.broadcasts()
+		return counts, counts[port] > before[port] && counts[veth] > before[veth]
 	})
 	stale.passRounds(yieldRounds - 1)
 	stale.wantYieldFault(1, true, "after another notice")
@@ -186,6 +226,7 @@ func TestOnlyRunningDaemonEndsYield(t *testing.T) {
 	if left := stale.host.run(t, "nft list ruleset"); left != "" {
 		t.Errorf("rules remain: %s", left)
 	}
+	stale.wantNoFilters()
 }
 
 func TestNoticesAreRepeated(t *testing.T) {
@@ -213,23 +254,33 @@ func TestNoticeAffectsOnlyItsSegment(t *testing.T) {
 	attacker := bridgedInEpoch(2, 0)
 	attacker.Bridged[0].Bridge = "br1"
 	g := m.startBridged(attacker, 80)
-	v, err := g.view()
-	pathtest.Must(t, err)
-	defer v.Close()
+	claims := m.net.epochClaims(victim)
+	later := newEpochTag(victim.ID, 2)
+	probe := arpRequest(portMAC, netip.IPv4Unspecified(), claims[0].Address, later)
+	noticeFor := func(c epochClaim) []byte { return slices.Concat(c.MAC[:], later[:]) }
+	inVLAN10 := func(etherType uint16, payload []byte) []byte {
+		return append(binary.BigEndian.AppendUint16([]byte{0, 10}, etherType), payload...)
+	}
+	send := func(from *namespace, etherType uint16, payload []byte) {
+		v, err := from.view()
+		pathtest.Must(t, err)
+		defer v.Close()
+		pathtest.Must(t, from.do(func() error { return broadcast(v.links["eth0"], etherType, payload) }))
+	}
 
-	victim.Epoch++
-	wait.Until(t, "the port on the attacker's bridge is yielded", func() (string, bool) {
-		for _, claim := range m.net.epochClaims(victim) {
-			payload := append(claim.subject(), claim.Tag[:]...)
-			pathtest.Must(t, g.do(func() error {
-				return errors.Join(broadcast(v.links["eth0"], unix.ETH_P_IP, ipBroadcast(payload)), broadcast(v.links["eth0"], noticeEtherType, payload))
-			}))
-		}
-		set := m.host.run(t, fmt.Sprintf("nft list set bridge %s %s", m.net.table(), yieldedSet))
-		return set, strings.Contains(set, m.net.port(1, 1))
+	send(m.outside, unix.ETH_P_8021Q, inVLAN10(unix.ETH_P_ARP, probe))
+	send(m.outside, unix.ETH_P_8021Q, inVLAN10(noticeEtherType, noticeFor(claims[1])))
+	send(m.outside, noticeEtherType, noticeFor(claims[2]))
+	m.outside.mustReach(t, "192.0.2.201", 80, outside4)
+	wait.Until(t, "the port on the attacker's bridge is yielded", func() (map[string]uint64, bool) {
+		send(g.namespace, unix.ETH_P_ARP, probe)
+		send(g.namespace, noticeEtherType, noticeFor(claims[1]))
+		send(g.namespace, noticeEtherType, noticeFor(claims[2]))
+		counts := m.broadcasts()
+		return counts, counts[m.net.port(1, 1)] > 0
 	})
-	if rules := m.host.run(t, "nft list ruleset"); strings.Count(rules, "expires") != 1 {
-		t.Errorf("more than that port is yielded:\n%s", rules)
+	if counts := m.broadcasts(); len(counts) != 1 {
+		t.Errorf("more than that port is yielded: %v", counts)
 	}
 }
 

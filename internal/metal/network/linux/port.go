@@ -120,7 +120,10 @@ func (s *shared) ensurePort(name string, uid int) (netlink.Link, error) {
 			return nil, err
 		}
 	}
-	return port, s.portFilters.ensureFilters(v, port)
+	if err := s.portFilters.ensureFilters(v, port); err != nil {
+		return nil, err
+	}
+	return port, s.epochs.filters.port.ensureFiltersAs(s.epochs.filters.id, v, port)
 }
 
 // connectPort makes port a member of nic's segment, and returns why it does not reach the LAN.

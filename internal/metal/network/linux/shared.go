@@ -117,13 +117,13 @@ func (s *shared) refreshAndRepair() error {
 	return err
 }
 
-// repair installs the host's tables and the interlock, and then enables forwarding.
+// repair installs the host's table, the claims and the interlock, and then enables forwarding.
 func (s *shared) repair() (err error) {
 	s.inUse = true
 	if err := s.ensureTable(); err != nil {
 		return err
 	}
-	if err := s.ensureEpochTables(); err != nil {
+	if err := s.ensureClaims(); err != nil {
 		return err
 	}
 	if s.interlock == nil {
@@ -224,15 +224,16 @@ func (s *shared) refresh() error {
 		if err != nil {
 			return err
 		}
-		stored, err := n.readEpochTables(epochFamilies)
+		v, err := n.host.view()
 		if err != nil {
 			return err
 		}
-		if s.view, err = n.host.view(); err != nil {
+		if err := s.adoptEpochs(v); err != nil {
+			v.Close()
 			return err
 		}
+		s.view = v
 		s.public = public
-		s.adoptEpochs(stored)
 		s.initBridgeState(s.view)
 	} else if err := s.view.read(); err != nil {
 		return err
@@ -342,6 +343,9 @@ func (s *shared) attach(want network.Attachment) error {
 		return err
 	}
 	if err := s.interlock.ensureFilters(v, link); err != nil {
+		return err
+	}
+	if err := s.ensureRoutedFilters(link); err != nil {
 		return err
 	}
 	index := link.Attrs().Index
@@ -494,7 +498,7 @@ func (s *shared) deleteTableIfUnused() error {
 	}
 	s.table = nil
 	s.inUse = false
-	if err := s.ensureEpochTables(); err != nil {
+	if err := s.ensureClaims(); err != nil {
 		return err
 	}
 	if err := s.network.host.deleteTable(inetTable(s.network.table())); err != nil {

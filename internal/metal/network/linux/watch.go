@@ -91,14 +91,14 @@ func (n *namespace) watchTables(ctx context.Context, log *slog.Logger, restore f
 	return group.Wait()
 }
 
-// restoreTable rewrites the host's tables if they are in use and have changed.
+// restoreTable rewrites the host's table if it is in use and has changed.
 func (s *shared) restoreTable() error {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	if !s.inUse {
 		return nil
 	}
-	return errors.Join(s.ensureTable(), s.ensureEpochTables())
+	return s.ensureTable()
 }
 
 const guestTableName = "freehold"
