@@ -153,14 +153,14 @@ func (s *services) close() {
 	s.wg.Wait()
 }
 
-// bindToTap binds a socket to the tap device. SO_REUSEADDR is needed because a forked child holds
+// bindToTap binds a socket to the tap device. SO_REUSEPORT is needed because a forked child holds
 // copies of closed sockets until it calls exec.
 func bindToTap(_, _ string, c syscall.RawConn) error {
 	var err error
 	control := c.Control(func(fd uintptr) {
 		err = errors.Join(
 			unix.SetsockoptString(int(fd), unix.SOL_SOCKET, unix.SO_BINDTODEVICE, tapName),
-			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1),
+			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEPORT, 1),
 			unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_BROADCAST, 1))
 	})
 	return errors.Join(control, err)

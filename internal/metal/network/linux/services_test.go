@@ -47,7 +47,7 @@ func (g *guest) dhcp(req *dhcpv4.DHCPv4) *dhcpv4.DHCPv4 {
 		lc := net.ListenConfig{Control: func(_, _ string, c syscall.RawConn) error {
 			return c.Control(func(fd uintptr) {
 				_ = unix.SetsockoptString(int(fd), unix.SOL_SOCKET, unix.SO_BINDTODEVICE, "eth0")
-				_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) // see bindToTap
+				_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_REUSEADDR, 1) // a forked child may hold a closed socket
 				_ = unix.SetsockoptInt(int(fd), unix.SOL_SOCKET, unix.SO_BROADCAST, 1)
 			})
 		}}
@@ -336,6 +336,28 @@ func TestGuestIsNotRefusedWhileServicesAreDown(t *testing.T) {
 	m.ensure(1, spec)
 	if err := <-connected; err != nil {
 		t.Errorf("a connection that began during the outage: %v", err)
+	}
+}
+
+// A child that the daemon has forked holds copies of its closed sockets until it calls exec.
+func TestServicesRestartWhileOldSocketIsOpen(t *testing.T) {
+	m := newTestHost(t)
+	spec := metalv1.NetworkSpec{Egress: metalv1.EgressUplink}
+	m.ensure(1, spec)
+	a := m.net.attachments[1]
+	a.services.close()
+	var old net.Listener
+	err := a.ns.do(func() (err error) {
+		old, err = (&net.ListenConfig{Control: bindToTap}).Listen(t.Context(), "tcp", ":53")
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer old.Close()
+	m.ensure(1, spec)
+	if a.services.stopped.Load() {
+		t.Error("the services have not been restarted")
 	}
 }
 
