@@ -123,12 +123,14 @@ func TestHostJoinsFromAddressOfFencedHost(t *testing.T) {
 }
 
 // replaceBeforeFence freezes and removes h1 while Ceph is down, and has another machine join with its name. That is down at first.
+// A join admits it because it has taken over the address of h1, but it reaches Ceph from another one.
 func (o *outage) replaceBeforeFence() (old, replacement *atlastest.Host) {
 	old = o.Host("h1")
 	o.freeze("h1")
 	o.SetCephFaults(atlastest.CephFaults{Down: true})
 	o.removeHost("h1")
 	replacement = o.NewHost("new", atlastest.Capacity(4096))
+	replacement.Registration.Address = old.Registration.Address
 	replacement.SetStorageRoute(netip.MustParseAddr("198.51.100.2"), "")
 	replacement.SetDown(true)
 	o.rename(old, "h4")
