@@ -63,6 +63,8 @@ type unknownVolume struct {
 	seen *metalv1.Volume
 	// stray is set if the database has the volume, but uses another copy.
 	stray bool
+	// holderIsKnown is set if the database has the VM that holds the copy.
+	holderIsKnown bool
 }
 
 func (u *unknownVolume) resolve(ctx context.Context, host *atlas.Host) error {
@@ -113,6 +115,14 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 		return "", u.forget(tx)
 	}
 	u.stray = known != nil
+	holder := u.seen.VirtualMachineID
+	if holder != "" {
+		vm, err := atlas.LookupByMetalID(tx, holder)
+		if err != nil {
+			return "", fmt.Errorf("look up VM %s: %w", holder, err)
+		}
+		u.holderIsKnown = vm != nil
+	}
 	adopted := recordOf(u.host, u.seen)
 	finding := meta.Finding{Object: atlas.UnknownVolumeReference(u.host, u.id), Type: meta.DifferenceUnknown}
 	if known != nil {
@@ -128,6 +138,8 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 	switch {
 	case err != nil:
 		return "", err
+	case resolution == meta.ResolutionEnforce && holder != "":
+		return "", u.awaitHolder(tx)
 	case resolution != meta.ResolutionAccept || u.seen.State == metalv1.VolumeReceived:
 		return resolution, u.list(tx, atlasv1.UnknownVolume{ID: u.id, SizeMiB: u.seen.SizeMiB, StoragePool: u.seen.StoragePool})
 	case known == nil:
@@ -148,6 +160,23 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 		return "", fmt.Errorf("adopt the volume: %w", err)
 	}
 	return "", u.forget(tx)
+}
+
+// awaitHolder lets the deletion of the copy wait for that of the unknown VM that holds it. It fails the resolution if the
+// operator has not asked to delete that VM. The VM's difference may be gone before the copy is seen to be released.
+func (u *unknownVolume) awaitHolder(tx store.Tx) error {
+	d, err := differences.Lookup(tx, atlas.UnknownReference(u.host, u.seen.VirtualMachineID))
+	if err != nil {
+		return fmt.Errorf("get the difference of VM %s: %w", u.seen.VirtualMachineID, err)
+	}
+	if d == nil || d.Spec.Resolution == meta.ResolutionEnforce {
+		return nil
+	}
+	return differences.Fail(tx, atlas.UnknownVolumeReference(u.host, u.id), u.errHeld())
+}
+
+func (u *unknownVolume) errHeld() error {
+	return fmt.Errorf("VM %s holds the volume; first detach it, or delete that VM", u.seen.VirtualMachineID)
 }
 
 func (u *unknownVolume) forget(tx store.Tx) error {
@@ -249,9 +278,11 @@ func (u *unknownVolume) describeUnknown(r store.Reader, f *meta.Finding, v *atla
 	return nil
 }
 
+// deletion returns the outcome of deleting the copy. An unknown VM that holds it makes no difference, so that the two can
+// be deleted together: a finding that changed with the VM's deletion would discard the resolution.
 func (u *unknownVolume) deletion() meta.Outcome {
-	if vm := u.seen.VirtualMachineID; vm != "" {
-		return meta.Outcome{Refusal: fmt.Sprintf("VM %s holds the volume; first detach it, or delete that VM", vm)}
+	if u.holderIsKnown {
+		return meta.Outcome{Refusal: u.errHeld().Error()}
 	}
 	if pool := u.seen.StoragePool; pool != "" {
 		kept := atlas.KeptInCeph(pool, metalv1.VolumeNamespace(u.id))
