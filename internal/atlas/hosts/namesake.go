@@ -78,7 +78,7 @@ func claimName(tx store.Tx, name string, address netip.Addr, fingerprint string)
 	sameMachine := address == removed.Address || fingerprint == removed.Fingerprint
 	if len(users) > 0 && !sameMachine {
 		return rest.Conflict("the removed host %q, which had the address %s, may still be using the shared disks of %s; "+
-			"choose another name, or first have them fail over or delete them", name, removed.Address, atlas.Abbreviate(users, 10))
+			"choose another name, have them fail over, or power that host off and delete them", name, removed.Address, atlas.Abbreviate(users, 10))
 	}
 	return tx.DeleteBlob(removedMachineBlob(name))
 }
