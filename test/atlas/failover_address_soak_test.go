@@ -5,32 +5,19 @@
 package atlas
 
 import (
-	"bytes"
-	"fmt"
 	"os"
-	"os/exec"
 	"path/filepath"
 	"slices"
 	"strings"
 	"testing"
 
-	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 // keepStorageDaemons keeps the current metald of a host from replacing storage daemons, which begins with a listing of locks.
 func (s site) keepStorageDaemons(host string) (release func()) {
 	s.Helper()
-	script, err := exec.LookPath("rbd")
-	s.must(err)
-	pids := s.pids(host)
-	metald := slices.IndexFunc(pids, func(pid int) bool {
-		command, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
-		return bytes.Contains(command, []byte("\x00serve\x00"))
-	})
-	trap := filepath.Join(filepath.Dir(script), fmt.Sprint(pids[metald], ".skip"))
-	s.must(atomicfile.Write(trap, []byte("lock ls"), 0o600))
-	return func() { s.must(os.Remove(trap)) }
+	return s.setMetaldTrap(host, "skip", "lock ls")
 }
 
 // The host freezes after it has received keys for a new address, and before its storage daemons have switched to them.

@@ -59,9 +59,25 @@ func installTraps(t *testing.T) string {
 // setTrap sets a trap for the server's current process.
 func (s site) setTrap(action, command string) (disarm func()) {
 	s.Helper()
+	return s.setTrapFor(s.server.PID(), action, command)
+}
+
+// setMetaldTrap sets a trap for the current metald of a host.
+func (s site) setMetaldTrap(host, action, command string) (disarm func()) {
+	s.Helper()
+	pids := s.pids(host)
+	metald := slices.IndexFunc(pids, func(pid int) bool {
+		arguments, _ := os.ReadFile(fmt.Sprintf("/proc/%d/cmdline", pid))
+		return strings.Contains(string(arguments), "\x00serve\x00")
+	})
+	return s.setTrapFor(pids[metald], action, command)
+}
+
+func (s site) setTrapFor(pid int, action, command string) (disarm func()) {
+	s.Helper()
 	script, err := exec.LookPath("ceph")
 	s.must(err)
-	file := filepath.Join(filepath.Dir(script), fmt.Sprint(s.server.PID(), ".", action))
+	file := filepath.Join(filepath.Dir(script), fmt.Sprint(pid, ".", action))
 	s.must(atomicfile.Write(file, []byte(command), 0o600))
 	return func() { s.must(os.Remove(file)) }
 }

@@ -5,9 +5,11 @@
 package atlas
 
 import (
+	"errors"
+	"fmt"
 	"os"
+	"os/exec"
 	"path/filepath"
-	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -17,6 +19,7 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/ceph/cluster"
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -38,8 +41,86 @@ func (s site) makeImmutable(dir string) (undo func()) {
 	})
 }
 
+const qemuProgram = "qemu-system-x86_64"
+
+// qemuScript stands in for QEMU. It fails if its arguments mention the directory that the file "broken" names.
+const qemuScript = `#!/bin/sh
+if [ -e '%[1]s/broken' ]; then
+	case $* in *"$(cat '%[1]s/broken')"*) echo 'QEMU is broken on this host' >&2; exit 1 ;; esac
+fi
+exec '%[2]s' "$@"
+`
+
+// installQEMUScript returns a directory for PATH that has a qemuScript. Unlike [testing.T.TempDir], the users of VMs can read it.
+func installQEMUScript(t *testing.T) string {
+	dir, err := os.MkdirTemp("/tmp", "freehold-qemu-")
+	if err != nil {
+		t.Fatal(err)
+	}
+	t.Cleanup(func() { _ = os.RemoveAll(dir) })
+	path, err := exec.LookPath(qemuProgram)
+	if err == nil {
+		err = os.WriteFile(filepath.Join(dir, qemuProgram), fmt.Appendf(nil, qemuScript, dir, path), 0o755)
+	}
+	if err := errors.Join(err, os.Chmod(dir, 0o755)); err != nil {
+		t.Fatal(err)
+	}
+	return dir
+}
+
+// breakQEMU makes QEMU exit at once on a host. Its storage daemons still open the disks.
+func (s site) breakQEMU(host string) (repair func()) {
+	s.Helper()
+	script, err := exec.LookPath(qemuProgram)
+	s.must(err)
+	file := filepath.Join(filepath.Dir(script), "broken")
+	s.must(atomicfile.Write(file, []byte(s.baseDir(host)), 0o644))
+	return s.once(func() { s.must(os.Remove(file)) })
+}
+
+// failOverTwice cuts the power of the host of the VM a. The VM fails over to a host that has the fault and logs its cause,
+// and must then go on to the third.
+func (s site) failOverTwice(fault func(host string) (undo func()), cause string) {
+	w := s.startWorkload("a", "data")
+	identity, lost := s.identity("a"), s.vm("a").Host
+	broken := otherHost(lost)
+	spare := otherHost(broken)
+	undo := fault(broken)
+	s.freehold("cordon host %s", spare)
+	died := time.Now()
+	s.powerOff(lost)
+	wait.Within(s, 3*time.Minute, "the VM fails on "+broken, func() (atlasv1.VirtualMachineStatus, bool) {
+		vm := s.vm("a")
+		return vm, vm.Host == broken && !vm.Failover.FailingSince.IsZero()
+	})
+	s.Log(readyCondition(s.vm("a").Readiness).Message)
+	if log, err := os.ReadFile(filepath.Join(s.dir, "data/hosts", broken+".log")); !strings.Contains(string(log), cause) {
+		s.Errorf("the log of %s does not mention %q: %v", broken, cause, err)
+	}
+	s.freehold("uncordon host %s", spare)
+	s.awaitFailover(w, lost, died)
+	if host := s.vm("a").Host; host != spare {
+		s.Errorf("the VM runs on %s, want %s", host, spare)
+	}
+	if events := s.freehold("get events --for vm/a"); !strings.Contains(events, "failed over from host "+broken+" to "+spare) {
+		s.Errorf("the events do not show the failover:\n%s", events)
+	}
+	// Nothing fences that host, so it must have closed the disks.
+	if open, _ := filepath.Glob(filepath.Join(s.baseDir(broken), "shared/*")); len(open) > 0 {
+		s.Errorf("host %s still has %v", broken, open)
+	}
+	s.onlyKeysFor(spare, metalv1.VMNamespace(s.vm("a").ID), metalv1.VolumeNamespace(s.volume("data").ID))
+	s.requireOneOwner()
+	s.compareIdentities(identity, s.identity("a"), true)
+	w.Finish(workload.Limits{})
+	undo()
+	s.powerOn(lost)
+	s.awaitReturn(lost)
+	s.converged("a")
+}
+
 func TestFailoverObstacles(t *testing.T) {
-	t.Setenv("PATH", proctest.BinDir(t)+":"+os.Getenv("PATH"))
+	t.Setenv("PATH", strings.Join([]string{installTraps(t), installQEMUScript(t), proctest.BinDir(t), os.Getenv("PATH")}, ":"))
 	s := startSite(t, 1, small)
 
 	s.run("the record is damaged", func(s site) {
@@ -67,29 +148,9 @@ func TestFailoverObstacles(t *testing.T) {
 	})
 
 	s.run("the new host cannot write the VM's directory", func(s site) {
-		w := s.startWorkload("a", "data")
-		identity, lost := s.identity("a"), s.vm("a").Host
-		others := slices.DeleteFunc(slices.Clone(threeHosts), func(host string) bool { return host == lost })
-		broken, spare := others[0], others[1]
-		s.makeImmutable(filepath.Join(s.baseDir(broken), "vms"))
-		s.freehold("cordon host %s", spare)
-		died := time.Now()
-		s.powerOff(lost)
-		wait.Within(s, 3*time.Minute, "the VM fails on "+broken, func() (atlasv1.VirtualMachineStatus, bool) {
-			vm := s.vm("a")
-			return vm, vm.Host == broken && !vm.Failover.FailingSince.IsZero()
-		})
-		s.Log(readyCondition(s.vm("a").Readiness).Message)
-		s.freehold("uncordon host %s", spare)
-		s.awaitFailover(w, lost, died)
-		if host := s.vm("a").Host; host != spare {
-			s.Errorf("the VM runs on %s, want %s", host, spare)
-		}
-		if events := s.freehold("get events --for vm/a"); !strings.Contains(events, "failed over from host "+broken+" to "+spare) {
-			s.Errorf("the events do not show the failover:\n%s", events)
-		}
-		s.requireOneOwner()
-		s.compareIdentities(identity, s.identity("a"), true)
-		w.Finish(workload.Limits{})
+		s.failOverTwice(func(host string) func() { return s.makeImmutable(filepath.Join(s.baseDir(host), "vms")) }, "operation not permitted")
 	})
+	s.run("the new host cannot launch QEMU", func(s site) { s.failOverTwice(s.breakQEMU, "QEMU is broken on this host") })
+	s.run("volumes are moving", site.loseHostWhileVolumesMove)
+	s.run("another machine wants the name of a removed host", site.replaceHost)
 }
