@@ -3,6 +3,9 @@ package metal
 // RecordObject names the RADOS object in a [VMNamespace] to which the VM's host saves all that is not on the VM's disks.
 const RecordObject = "record"
 
+// VariablesObject names the RADOS object in a [VMNamespace] that has the VM's latest UEFI variables.
+const VariablesObject = "uefi-variables"
+
 // Recovery is the request that takes over a VM whose host is lost, from the record in the namespace of its boot disk.
 // The caller asserts that no other host can write to the VM's disks. The VM arrives stopped and without discs.
 type Recovery struct {

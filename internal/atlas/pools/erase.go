@@ -118,6 +118,9 @@ func (c *Controller) tryErase(ctx context.Context, pool, namespace string) (wait
 	if !strings.HasPrefix(namespace, metalv1.VMNamespacePrefix) {
 		return "", nil
 	}
+	if err := s.cluster.RemoveObject(ctx, namespace, metalv1.VariablesObject); err != nil {
+		return "", fmt.Errorf("remove the UEFI variables: %w", err)
+	}
 	return "", s.cluster.RemoveObject(ctx, namespace, metalv1.RecordObject)
 }
 

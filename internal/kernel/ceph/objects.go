@@ -43,14 +43,25 @@ func nextVersion(versions []string, now time.Time) string {
 
 // PutObject atomically creates or replaces a RADOS object. A call that has failed may take effect, but cannot undo a later one.
 func (c Client) PutObject(ctx context.Context, namespace, name string, data []byte) error {
-	if len(data) > MaxObjectBytes {
-		return fmt.Errorf("object %s has %d bytes, but the limit is %d", name, len(data), MaxObjectBytes)
-	}
+	return c.PutCurrent(ctx, namespace, name, func() ([]byte, error) { return data, nil })
+}
+
+// PutCurrent is like [Client.PutObject], but calls read for the content once it has chosen the version. It therefore cannot
+// undo a call that starts after read does. It writes nothing if read fails.
+func (c Client) PutCurrent(ctx context.Context, namespace, name string, read func() ([]byte, error)) error {
 	older, err := c.versions(ctx, namespace, name)
 	if err != nil && !errors.Is(err, ErrNotFound) {
 		return fmt.Errorf("list the versions of object %s: %w", name, err)
 	}
-	if _, err := c.rados(ctx, namespace, bytes.NewReader(data), "setomapval", name, nextVersion(older, time.Now())); err != nil {
+	next := nextVersion(older, time.Now())
+	data, err := read()
+	if err != nil {
+		return fmt.Errorf("get the content of object %s: %w", name, err)
+	}
+	if len(data) > MaxObjectBytes {
+		return fmt.Errorf("object %s has %d bytes, but the limit is %d", name, len(data), MaxObjectBytes)
+	}
+	if _, err := c.rados(ctx, namespace, bytes.NewReader(data), "setomapval", name, next); err != nil {
 		return fmt.Errorf("write object %s: %w", name, err)
 	}
 	for _, version := range older {

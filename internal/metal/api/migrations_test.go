@@ -44,9 +44,9 @@ func (r *fixture) newSource(tokens *token.Store) *migration.Source {
 			layers = append(layers, fmt.Sprintf("disk.%d.qcow2", len(layers)))
 			return append([]string{}, layers...), nil, nil
 		},
-		ReclaimTPM:  func(context.Context, string) error { return nil },
-		DiskFault:   func() error { return nil },
-		ExportImage: func(metalv1.ImageSpec) []string { return []string{"rootfs"} },
+		ReclaimState: func(context.Context, string) error { return nil },
+		DiskFault:    func() error { return nil },
+		ExportImage:  func(metalv1.ImageSpec) []string { return []string{"rootfs"} },
 		CheckGrant: func(v store.Reader, text string, want token.MigrationGrant) error {
 			if !r.requireGrant {
 				return nil

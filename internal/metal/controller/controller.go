@@ -169,6 +169,9 @@ func (c *Controller) Reconcile(ctx context.Context, id string) (reconcile.Result
 		if err != nil {
 			return reconcile.Result{}, fmt.Errorf("load VM: %w", err)
 		}
+		if err := c.updatePermit(ctx, r); err != nil {
+			return reconcile.Result{}, c.markUnknown(ctx, r, err)
+		}
 		obs, err := c.observe(ctx, r, cached)
 		if err != nil {
 			return reconcile.Result{}, c.markUnknown(ctx, r, err)

@@ -64,6 +64,15 @@ func (c *Controller) saveForFailover(ctx context.Context, r *vm.Record) error {
 	return c.cfg.Failover.Save(ctx, r.Name)
 }
 
+// updatePermit must precede each step, so that the permit exists before the guest runs, and is gone before a hold that
+// hands the guest over counts as applied.
+func (c *Controller) updatePermit(ctx context.Context, r *vm.Record) error {
+	if r.Spec.StoragePool == "" {
+		return nil
+	}
+	return c.cfg.Failover.UpdatePermit(ctx, r)
+}
+
 // closeSharedDisks closes the shared disks of a VM without a process, continuing past individual failures.
 func (c *Controller) closeSharedDisks(ctx context.Context, r *vm.Record) error {
 	slot := r.Spec.Slot

@@ -27,7 +27,7 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	}
 	source := migration.NewSource(migration.SourceConfig{
 		Store: d.store, Sender: d.transfers, ExportImage: d.images.Export, CancelLive: d.hypervisor.CancelLive, DiskFault: d.guestDiskFault,
-		ReclaimTPM: func(ctx context.Context, id string) error { return d.failover.ReclaimTPM(ctx, id) }, // d.failover is not set yet
+		ReclaimState: func(ctx context.Context, id string) error { return d.failover.ReclaimState(ctx, id) }, // d.failover is not set yet
 		ExportDisk: func(ctx context.Context, id string, seal bool) (layers, others []string, err error) {
 			err = d.controller.Exclusive(ctx, id, func(ctx context.Context) error {
 				// QEMU would pause the guest until its pending requests have completed.

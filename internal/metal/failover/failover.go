@@ -40,6 +40,8 @@ const (
 type Pool interface {
 	SaveRecord(ctx context.Context, pool, id string, data []byte) error
 	LoadRecord(ctx context.Context, pool, id string) ([]byte, error)
+	SaveVariables(ctx context.Context, pool, id string, read func() ([]byte, error)) error
+	LoadVariables(ctx context.Context, pool, id string) ([]byte, error)
 	CheckAccess(ctx context.Context, disk vm.SharedDisk) error
 }
 
@@ -48,6 +50,8 @@ type Files interface {
 	LiveStateVersion(id string) string
 	ReadAllState(r *vm.Record) (storage.AllDeviceState, error)
 	InstallAllState(r *vm.Record, all storage.AllDeviceState) error
+	PermitSaver(id, migration string) error
+	RevokeSaver(id string) error
 	ListenTPM(ctx context.Context, r *vm.Record) (net.Listener, error)
 	HasTPMSocket(id string) bool
 	RemoveTPMSocket(id string) error
@@ -84,6 +88,8 @@ type Manager struct {
 	saving locker.Locker
 	// saved maps the ID of a VM to the digest of what the pool has.
 	saved sync.Map
+	// savedVariables maps the ID of a VM to the version of the UEFI variables that metald has last saved.
+	savedVariables sync.Map
 	// failingSince maps the ID of a VM to the time since which it could not be saved.
 	failingSince sync.Map
 	tpm          tpmServers
@@ -162,7 +168,12 @@ func (m *Manager) save(ctx context.Context, id string) (*vm.Record, error) {
 	}
 	if saved == nil {
 		m.saved.Delete(id)
+		m.savedVariables.Delete(id)
 		return r, err
+	}
+	// The variables come first. Otherwise, the record could show a restore as complete while the pool has the former ones.
+	if variablesErr := m.saveVariables(ctx, r); variablesErr != nil {
+		return r, errors.Join(err, variablesErr)
 	}
 	return r, errors.Join(err, m.write(ctx, r, saved))
 }
@@ -281,6 +292,13 @@ func (m *Manager) InstallState(ctx context.Context, r *vm.Record) error {
 	saved, err := m.load(ctx, r.Spec.StoragePool, r.Name)
 	if err != nil {
 		return err
+	}
+	latest, err := m.loadVariables(ctx, r)
+	if err != nil {
+		return err
+	}
+	if latest != nil {
+		saved.State.Live.FirmwareVars = latest.Variables
 	}
 	if err := m.Files.InstallAllState(r, saved.State); err != nil {
 		return fmt.Errorf("install the saved state: %w", err)

@@ -29,6 +29,8 @@ type pool struct {
 	mu     sync.Mutex
 	record []byte
 	saves  int
+	// variables is the object with the UEFI variables.
+	variables []byte
 }
 
 // host is a Manager with simulated surroundings. The mutex of its pool guards them.
@@ -48,6 +50,8 @@ type host struct {
 	attendedAt    time.Time
 	// socket is the TPM socket of the only VM, or nil.
 	socket *socket
+	// permitted is set while the saver of the UEFI variables may write.
+	permitted bool
 }
 
 func newHost(t *testing.T, p *pool) *host {
@@ -114,7 +118,7 @@ func (h *host) CheckAccess(_ context.Context, disk vm.SharedDisk) error {
 
 func (h *host) LiveStateVersion(string) string {
 	defer h.lock()()
-	return string(h.state.Live.TPM)
+	return string(h.state.Live.TPM) + string(h.state.Live.FirmwareVars)
 }
 
 func (h *host) ReadAllState(*vm.Record) (storage.AllDeviceState, error) {

@@ -11,6 +11,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/tpmproxy"
+	"freehold.dev/freehold/internal/metal/storage"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -172,34 +173,55 @@ func (m *Manager) saveTPM(ctx context.Context, id string) error {
 	return m.put(ctx, r, saved)
 }
 
-// ReclaimTPM gives the source of a migration the changes that the guest has made to its TPM on the destination. Call it
-// before the source boots the guest again, because its shared disks keep what it wrote there. It returns
-// vm.ErrStorageUnavailable if it cannot tell whether there are any.
-func (m *Manager) ReclaimTPM(ctx context.Context, id string) error {
+// ReclaimState gives the source of a migration the changes that the guest has made to its TPM and its UEFI variables on the
+// destination. Call it before the source boots the guest again, because its shared disks keep what it wrote there. It
+// returns vm.ErrStorageUnavailable if it cannot tell whether there are any.
+func (m *Manager) ReclaimState(ctx context.Context, id string) error {
 	defer m.lock(id)() // this also delays a launch, which saves the record first
 	r, err := vm.Load(ctx, m.Store, id)
 	if err != nil {
 		return fmt.Errorf("load the VM: %w", err)
 	}
-	if !hasSharedTPM(r) || !r.Spec.Hold().Stops() || r.Spec.Discarded {
+	if !r.Spec.Hold().Stops() || r.Spec.Discarded {
 		return nil
 	}
-	saved, err := m.load(ctx, r.Spec.StoragePool, id)
-	switch {
-	case errors.Is(err, vm.ErrConflict):
-		return nil // without a valid record, the destination has confirmed no change
-	case err != nil:
-		return fmt.Errorf("read the record: %w", err)
-	case saved.Migration != r.Spec.Lock.ID:
+	changed, err := m.loadDestinationState(ctx, r)
+	if err != nil {
+		return err
+	}
+	if changed.TPM == nil && changed.FirmwareVars == nil {
 		return nil
 	}
 	state, err := m.Files.ReadAllState(r)
 	if err != nil {
-		return fmt.Errorf("read the state of the TPM: %w", err)
+		return fmt.Errorf("read the state: %w", err)
 	}
-	state.Live = saved.State.Live
+	if changed.TPM != nil {
+		state.Live.TPM = changed.TPM
+	}
+	if changed.FirmwareVars != nil {
+		state.Live.FirmwareVars = changed.FirmwareVars
+	}
 	if err := m.Files.InstallAllState(r, state); err != nil {
-		return fmt.Errorf("install the state of the TPM: %w", err)
+		return fmt.Errorf("install the state: %w", err)
 	}
 	return nil
+}
+
+// loadDestinationState returns the parts of the state of r that the destination of its migration has saved.
+func (m *Manager) loadDestinationState(ctx context.Context, r *vm.Record) (state storage.DeviceState, _ error) {
+	if hasSharedTPM(r) {
+		saved, err := m.load(ctx, r.Spec.StoragePool, r.Name)
+		if err != nil && !errors.Is(err, vm.ErrConflict) { // without a valid record, the destination has confirmed no change
+			return state, fmt.Errorf("read the record: %w", err)
+		}
+		if err == nil && saved.Migration == r.Spec.Lock.ID {
+			state = saved.State.Live
+		}
+	}
+	latest, err := m.loadVariables(ctx, r)
+	if latest != nil && latest.Migration == r.Spec.Lock.ID {
+		state.FirmwareVars = latest.Variables
+	}
+	return state, err
 }

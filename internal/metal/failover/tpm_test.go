@@ -68,8 +68,8 @@ func (h *host) writeTPM(value string) error {
 	return errors.Join(writeErr, readErr)
 }
 
-// savedTPM returns the state that a host would recover.
-func (h *host) savedTPM() string {
+// savedState returns the state that a host would recover.
+func (h *host) savedState() string {
 	other := newHost(h.t, h.pool)
 	r, err := other.Recover(h.t.Context(), "a", metalv1.Recovery{StoragePool: "ceph"})
 	h.must(err)
@@ -98,7 +98,7 @@ func TestConfirmedTPMChangesAreSaved(t *testing.T) {
 				h.runVM()
 				change(h)
 				h.must(h.writeTPM("key"))
-				if got := h.savedTPM(); got != "key" {
+				if got := h.savedState(); got != "key" {
 					t.Errorf("another host recovers %q", got)
 				}
 			})
@@ -106,7 +106,7 @@ func TestConfirmedTPMChangesAreSaved(t *testing.T) {
 	}
 }
 
-func TestUnsavedTPMChangesAreNotConfirmed(t *testing.T) {
+func TestUnsavedStateChangesAreNotConfirmed(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		h := newHost(t, &pool{})
 		h.runVM()
@@ -147,7 +147,7 @@ func TestSourceReclaimsTheTPMOfAnAbortedMigration(t *testing.T) {
 		reclaim := func(want, when string) {
 			t.Helper()
 			source.after(func() { source.state.Live.TPM = []byte("source") }, 0)
-			source.must(source.ReclaimTPM(t.Context(), "a"))
+			source.must(source.ReclaimState(t.Context(), "a"))
 			if got := source.LiveStateVersion("a"); got != want {
 				t.Errorf("%s, the TPM has %q, want %q", when, got, want)
 			}
@@ -158,7 +158,7 @@ func TestSourceReclaimsTheTPMOfAnAbortedMigration(t *testing.T) {
 		source.migrate("later", metalv1.RoleSource, vm.HoldKilled)
 		reclaim("source", "in another migration")
 		source.after(func() { source.fault = vm.ErrStorageUnavailable }, 0)
-		if err := source.ReclaimTPM(t.Context(), "a"); !errors.Is(err, vm.ErrStorageUnavailable) {
+		if err := source.ReclaimState(t.Context(), "a"); !errors.Is(err, vm.ErrStorageUnavailable) {
 			t.Errorf("without the pool, the result is %v", err)
 		}
 	})

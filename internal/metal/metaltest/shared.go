@@ -98,3 +98,5 @@ func (s sharedStorage) Save(context.Context, string) error {
 func (s sharedStorage) InstallState(context.Context, *vm.Record) error {
 	return s.call("InstallState", func() error { return nil })
 }
+
+func (sharedStorage) UpdatePermit(context.Context, *vm.Record) error { return nil }

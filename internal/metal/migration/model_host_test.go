@@ -156,9 +156,9 @@ func newSimulator(t *testing.T) *simulator {
 	now, logger := func() time.Time { return s.now }, slog.New(slog.DiscardHandler)
 	s.source = NewSource(SourceConfig{
 		Store: s.store, Sender: s, ExportDisk: s.exportDisk, ExportImage: s.Export, CancelLive: s.cancelLive, Now: now, Logger: logger,
-		ReclaimTPM: func(context.Context, string) error { return nil },
-		DiskFault:  func() error { return nil },
-		CheckGrant: func(store.Reader, string, token.MigrationGrant) error { return nil },
+		ReclaimState: func(context.Context, string) error { return nil },
+		DiskFault:    func() error { return nil },
+		CheckGrant:   func(store.Reader, string, token.MigrationGrant) error { return nil },
 	})
 	s.destination = NewDestination(DestinationConfig{
 		Store: s.store, Host: s, Disks: s, Images: s, Now: now, Logger: logger,

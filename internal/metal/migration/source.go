@@ -103,8 +103,8 @@ type SourceConfig struct {
 	ExportDisk  func(ctx context.Context, id string, seal bool) (layers, others []string, err error)
 	ExportImage func(spec metalv1.ImageSpec) (paths []string)
 	CancelLive  func(ctx context.Context, id string) error
-	// ReclaimTPM gives a stopped VM with a shared boot disk the changes to its TPM that the destination has saved.
-	ReclaimTPM func(ctx context.Context, id string) error
+	// ReclaimState gives a stopped VM with a shared boot disk the changes to its TPM and UEFI variables that the destination has saved.
+	ReclaimState func(ctx context.Context, id string) error
 	// DiskFault returns why guests cannot write to the host's disk, or nil. Its text must be safe to show to clients.
 	DiskFault func() error
 	// CheckGrant returns an error unless text allows the migration.
@@ -383,8 +383,8 @@ func (s *Source) Start(ctx context.Context, ref Ref) error {
 		}
 	}
 	if r.Status.State == Stopped {
-		if err := s.ReclaimTPM(ctx, ref.VM); err != nil {
-			return fmt.Errorf("take back the state of the TPM: %w", err)
+		if err := s.ReclaimState(ctx, ref.VM); err != nil {
+			return fmt.Errorf("take back the TPM and the UEFI variables: %w", err)
 		}
 	}
 	_, err = s.update(ctx, ref, func(tx store.Tx, st *SourceStatus) error {

@@ -11,6 +11,7 @@ import (
 
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/fsutil"
+	"freehold.dev/freehold/internal/metal/uefivars"
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
@@ -73,6 +74,16 @@ func (d *Disks) InstallAllState(r *vm.Record, all AllDeviceState) error {
 		return err
 	}
 	return d.installState(r, dir)
+}
+
+// PermitSaver lets the saver of a VM write its UEFI variables to the pool. See [uefivars.Permit].
+func (d *Disks) PermitSaver(id, migration string) error {
+	return uefivars.Permit(filepath.Join(d.dir(id), vm.FirmwareVarsFile), migration)
+}
+
+// RevokeSaver undoes PermitSaver. See [uefivars.Revoke].
+func (d *Disks) RevokeSaver(id string) error {
+	return uefivars.Revoke(filepath.Join(d.dir(id), vm.FirmwareVarsFile))
 }
 
 func (d *Disks) tpmSocket(id string) string { return filepath.Join(d.dir(id), vm.TPMSocket) }

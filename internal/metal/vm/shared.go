@@ -63,6 +63,9 @@ type Failover interface {
 	Save(ctx context.Context, id string) error
 	// InstallState gives a VM that is recovering the files that were saved, and clears [Desired.Recovering].
 	InstallState(ctx context.Context, r *Record) error
+	// UpdatePermit lets this host save the UEFI variables without metald if it may run the guest of r, and otherwise
+	// forbids that. It does not use the pool.
+	UpdatePermit(ctx context.Context, r *Record) error
 }
 
 // SharedBootDisk returns the VM's boot disk, and whether it is shared.

@@ -14,6 +14,8 @@ import (
 
 	"golang.org/x/sys/unix"
 
+	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/kernel/cgroup"
 	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/metal/hypervisor/qemu/launcher"
@@ -102,6 +104,8 @@ type StorageDaemon struct {
 	UID int
 	// Node has the options of the disk's block node.
 	Node map[string]any
+	// VariablesClient, if set, saves the VM's UEFI variables for as long as the daemon runs.
+	VariablesClient *ceph.Client
 }
 
 // StartStorageDaemon starts a daemon that outlives this process, and returns once it serves its disk. It returns
@@ -163,7 +167,18 @@ func (h *Hypervisor) prepareStorageDaemon(d StorageDaemon) (err error) {
 		UID: d.UID, GID: h.UIDBase, Namespace: "/proc/self/ns/net",
 		Sockets: []string{d.Socket}, SocketOwner: h.UIDBase + d.Slot,
 		ManyFiles: true, // it connects to every OSD
+		Saver:     h.saverOf(d),
 	})
+}
+
+func (h *Hypervisor) saverOf(d StorageDaemon) *launcher.VariableSaver {
+	if d.VariablesClient == nil {
+		return nil
+	}
+	return &launcher.VariableSaver{
+		Path: filepath.Join(h.vmDir(d.VM), varsName), MaxBytes: vm.MaxFirmwareVarsBytes,
+		Client: *d.VariablesClient, Namespace: metalv1.VMNamespace(d.VM), Object: metalv1.VariablesObject, SearchPath: os.Getenv("PATH"),
+	}
 }
 
 // watchProcess opens a process, and reaps it if it exits before the Hypervisor is closed.

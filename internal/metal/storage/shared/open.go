@@ -148,10 +148,14 @@ func (d *Disks) restart(ctx context.Context, r *vm.Record, dir string, client ce
 	}
 	starting, cancel := context.WithTimeoutCause(ctx, ceph.Timeout, ceph.ErrUnavailable)
 	defer cancel()
-	err := d.Daemons.StartStorageDaemon(starting, qemu.StorageDaemon{
+	daemon := qemu.StorageDaemon{
 		Dir: dir, Socket: filepath.Join(dir, socketName), VM: r.Name, Slot: r.Spec.Slot, UID: uid,
 		Node: rbdNode(client, want.Image, filepath.Join(dir, configName)),
-	})
+	}
+	if want.Image.Namespace == metalv1.VMNamespace(r.Name) && mayHaveUEFI(r) {
+		daemon.VariablesClient = &client
+	}
+	err := d.Daemons.StartStorageDaemon(starting, daemon)
 	if err == nil {
 		return nil
 	}
@@ -160,6 +164,13 @@ func (d *Disks) restart(ctx context.Context, r *vm.Record, dir string, client ce
 	}
 	// Stop a daemon that is still starting; otherwise a later call would assume that it serves the disk.
 	return errors.Join(err, context.Cause(starting), d.Daemons.StopStorageDaemon(ctx, dir))
+}
+
+// mayHaveUEFI is also true before the first launch, which needs the open disk to choose the firmware.
+func mayHaveUEFI(r *vm.Record) bool {
+	hardware := r.Status.Checkpoint.Hardware
+	hasBIOS := hardware != nil && hardware.Firmware.Type == metalv1.FirmwareBIOS
+	return r.Spec.Image.Boot == metalv1.BootDisk && !hasBIOS
 }
 
 // claim fences this host's former clients of a disk, for which no daemon may be running. It returns

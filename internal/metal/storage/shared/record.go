@@ -18,14 +18,31 @@ func (d *Disks) SaveRecord(ctx context.Context, pool, id string, data []byte) er
 }
 
 // LoadRecord returns what a host has last passed to SaveRecord. It returns vm.ErrConflict if none has.
-func (d *Disks) LoadRecord(ctx context.Context, pool, id string) (data []byte, _ error) {
+func (d *Disks) LoadRecord(ctx context.Context, pool, id string) ([]byte, error) {
+	return d.loadObject(ctx, pool, id, metalv1.RecordObject, "record")
+}
+
+// SaveVariables atomically replaces the UEFI variables of a VM in a pool. See [ceph.Client.PutCurrent] for read.
+func (d *Disks) SaveVariables(ctx context.Context, pool, id string, read func() ([]byte, error)) error {
+	namespace := metalv1.VMNamespace(id)
+	return d.use(ctx, pool, namespace, func(client ceph.Client) error {
+		return client.PutCurrent(ctx, namespace, metalv1.VariablesObject, read)
+	})
+}
+
+// LoadVariables returns the UEFI variables that were last saved. It returns vm.ErrConflict if there are none.
+func (d *Disks) LoadVariables(ctx context.Context, pool, id string) ([]byte, error) {
+	return d.loadObject(ctx, pool, id, metalv1.VariablesObject, "UEFI variables")
+}
+
+func (d *Disks) loadObject(ctx context.Context, pool, id, object, what string) (data []byte, _ error) {
 	namespace := metalv1.VMNamespace(id)
 	err := d.use(ctx, pool, namespace, func(client ceph.Client) (err error) {
-		data, err = client.GetObject(ctx, namespace, metalv1.RecordObject)
+		data, err = client.GetObject(ctx, namespace, object)
 		return err
 	})
 	if errors.Is(err, ceph.ErrNotFound) {
-		return nil, conflictf("storage pool %s has no record of the virtual machine", pool)
+		return nil, conflictf("storage pool %s has no %s of the virtual machine", pool, what)
 	}
 	return data, err
 }

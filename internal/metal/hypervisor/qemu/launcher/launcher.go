@@ -60,6 +60,8 @@ type Plan struct {
 	ManyFiles bool `json:"many_files,omitempty"`
 	// TPM is set if the VM has one.
 	TPM *TPM `json:"tpm,omitempty"`
+	// Saver is set for the storage daemon of a boot disk, if the VM may have UEFI.
+	Saver *VariableSaver `json:"saver,omitempty"`
 }
 
 // Tap is a tap device to open for QEMU.
@@ -154,6 +156,13 @@ func Main(arguments []string, stderr io.Writer) int {
 		}
 		return 0
 	}
+	if len(arguments) == 1 && arguments[0] == saverFlag {
+		if err := runSaver(); err != nil {
+			fmt.Fprintln(stderr, "save the UEFI variables:", err)
+			return 1
+		}
+		return 0
+	}
 	if len(arguments) != 1 {
 		fmt.Fprintln(stderr, "usage: metald-launch DIRECTORY (internal command run by metald)")
 		return 2
@@ -215,6 +224,11 @@ func launch(dir string) error {
 	if p.TPM != nil {
 		if err := startTPM(p, claim); err != nil {
 			return fmt.Errorf("start swtpm: %w", err)
+		}
+	}
+	if p.Saver != nil {
+		if err := startSaver(*p.Saver, claim); err != nil {
+			return fmt.Errorf("start the saver of the UEFI variables: %w", err)
 		}
 	}
 	for _, tap := range p.Taps {
