@@ -50,6 +50,8 @@ type StorageKey struct {
 	User      string   `json:"user" doc:"The Ceph user."`
 	Digest    string   `json:"digest" doc:"The SHA-256 digest of the secret, in hexadecimal."`
 	InUse     bool     `json:"in_use" doc:"Whether the host has the VM or volume of the namespace. Such a key can be replaced, but not deleted."`
+
+	OpenFrom []netip.Addr `json:"open_from,omitempty" doc:"The addresses from which running storage daemons have the disk open. After a change of routes, a daemon keeps its address until the host has a new key and has stopped it."`
 }
 
 // StorageKeyList holds the keys that a host has for one storage pool.
@@ -57,8 +59,6 @@ type StorageKeyList struct {
 	Keys    []StorageKey `json:"keys" doc:"The keys, sorted by namespace."`
 	Address netip.Addr   `json:"address,omitzero" doc:"The address from which the host connects to the monitor in the request. Absent if it has no route."`
 	Fault   string       `json:"fault,omitempty" doc:"Why the host cannot use shared storage, such as a program that is not installed."`
-
-	OpenFrom []netip.Addr `json:"open_from,omitempty" doc:"The addresses from which the host has disks of the pool open. After a change of routes, a disk keeps its address until the host has switched it to a new key."`
 }
 
 // StoragePoolUpdate is the request that moves a VM's boot disk.

@@ -88,6 +88,40 @@ func (c *CephClient) Evict(ctx context.Context, namespace string, addresses []ne
 	return others, err
 }
 
+// Holders simulates [ceph.Client.Holders].
+func (c *CephClient) Holders(ctx context.Context, namespace string) (holders []ceph.Holder, err error) {
+	err = c.run(ctx, useNamespace, func(cluster *cephCluster) error {
+		if s := cluster.disk(c.path(namespace)).holder; s != nil {
+			holders = append(holders, ceph.Holder{Image: ceph.Ref{Namespace: namespace}, Lock: s.lock()})
+		}
+		return nil
+	})
+	return holders, err
+}
+
+func (s *session) lock() ceph.Lock {
+	return ceph.Lock{Locker: fmt.Sprintf("client.%p", s), Address: netip.AddrPortFrom(s.address, 0).String() + "/1000"}
+}
+
+// EvictHolder simulates [ceph.Client.EvictHolder]. It fails the test if the holder is a working daemon at the present
+// address of its host.
+func (c *CephClient) EvictHolder(ctx context.Context, h ceph.Holder) error {
+	return c.run(ctx, useNamespace, func(cluster *cephCluster) error {
+		disk := cluster.disk(c.path(h.Image.Namespace))
+		s := disk.holder
+		if s == nil || s.lock() != h.Lock {
+			return nil
+		}
+		isCurrent := s.host.sessions[s.key] == s && s.address == s.host.storageAddress
+		if isCurrent && s.host.isServed(s) {
+			c.region.t.Errorf("the server has evicted the working daemon of host %s from %s", s.host.Name, s.path)
+		}
+		s.evicted = true
+		disk.holder = nil
+		return nil
+	})
+}
+
 // GetObject simulates [ceph.Client.GetObject] for the record of a VM.
 func (c *CephClient) GetObject(ctx context.Context, namespace, _ string) (data []byte, err error) {
 	err = c.run(ctx, readOSDs, func(cluster *cephCluster) (err error) {

@@ -26,6 +26,8 @@ type session struct {
 	heardAt time.Time
 	// evicted is set once its lock has been broken, which blocks it permanently.
 	evicted bool
+	// stranded is set once its address has vanished from the host, and stopped once metald has then ended its daemon.
+	stranded, stopped bool
 
 	host      *Host
 	key       keyID
@@ -90,7 +92,9 @@ func (h *Host) reachesCeph(from netip.Addr) bool {
 	return !h.halted() && !h.cutFromCeph && !h.region.ceph.blocked[from]
 }
 
-func (h *Host) isServed(s *session) bool { return h.reachesCeph(s.address) && !s.evicted }
+func (h *Host) isServed(s *session) bool {
+	return h.reachesCeph(s.address) && !s.evicted && !s.stranded
+}
 
 func (h *Host) canConnect(id keyID) bool { return h.reachesCeph(h.storageAddress) && h.hasKey(id) }
 
@@ -121,7 +125,26 @@ func (h *Host) mayOpen(m *machine, id keyID) bool {
 	}
 	holder := h.region.ceph.disk(h.pathOf(id)).holder
 	arriving := m.lock != nil && m.lock.Role == metalv1.RoleDestination
-	return holder == nil || holder.address == h.storageAddress || holder == h.sessions[id] || arriving
+	if holder == nil || holder.address == h.storageAddress {
+		return true
+	}
+	if holder == h.sessions[id] {
+		return !holder.stranded // its daemon releases the lock when it is replaced
+	}
+	return arriving
+}
+
+// evictOthersAtOwnAddress breaks the locks on the disks of m that other hosts took while they had this host's address.
+// metald takes them for its own.
+func (h *Host) evictOthersAtOwnAddress(m *machine) {
+	for id := range h.sharedDisksOf(m) {
+		disk := h.region.ceph.disk(h.pathOf(id))
+		s := disk.holder
+		if s != nil && s.host != h && s.address == h.storageAddress {
+			s.evicted = true
+			disk.holder = nil
+		}
+	}
 }
 
 func (h *Host) openSessions(m *machine) {
@@ -130,7 +153,10 @@ func (h *Host) openSessions(m *machine) {
 	}
 	for id := range h.sharedDisksOf(m) {
 		old := h.sessions[id]
-		usable := old != nil && !old.evicted && old.address == h.storageAddress
+		if old != nil && old.stranded && h.canConnect(id) {
+			old.stopped = true
+		}
+		usable := old != nil && !old.evicted && !old.stranded && old.address == h.storageAddress
 		if usable || !h.mayOpen(m, id) {
 			continue
 		}
@@ -156,10 +182,12 @@ func (h *Host) closeSessions() {
 			h.closeSession(id)
 		}
 	}
-	// metald does not release a disk until it has broken its own lock. Here that happens afterward.
+	// metald does not release a disk until it has broken its own lock. Here that happens afterward. Its key cannot
+	// break a lock at a former address.
 	for _, disk := range h.region.ceph.disks {
 		s := disk.holder
-		if s != nil && s.host == h && h.sessions[s.key] != s && h.reachesCeph(s.address) {
+		isAbandoned := s != nil && s.host == h && h.sessions[s.key] != s
+		if isAbandoned && s.address == h.storageAddress && h.reachesCeph(s.address) {
 			disk.holder = nil
 		}
 	}

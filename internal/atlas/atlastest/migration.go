@@ -202,6 +202,7 @@ func (m *migration) transfer() {
 	if !m.destination.openDisks(to) {
 		return // it waits for a key
 	}
+	m.destination.evictOthersAtOwnAddress(to)
 	for _, s := range m.source.sessions {
 		if s.vm == from && !m.source.isServed(s) {
 			return // the source cannot flush the disk

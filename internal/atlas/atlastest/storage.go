@@ -21,6 +21,16 @@ func (h *Host) SetStorageRoute(address netip.Addr, fault string) {
 	h.storageAddress, h.storageFault = address, fault
 }
 
+// Renumber replaces the address from which the host reaches Ceph. Unlike after [Host.SetStorageRoute], its storage
+// daemons lose their connections, and cannot release their locks.
+func (h *Host) Renumber(address netip.Addr) {
+	defer h.lock()()
+	h.storageAddress = address
+	for _, s := range h.sessions {
+		s.stranded = s.stranded || s.address != address
+	}
+}
+
 // WorkingKeys returns the sorted namespaces that the host can open.
 func (h *Host) WorkingKeys() (namespaces []string) {
 	defer h.lock()()
@@ -203,6 +213,14 @@ func (h *Host) moveDisk(m *machine) {
 	m.generation++
 }
 
+func (h *Host) openFrom(id keyID) []netip.Addr {
+	s := h.sessions[id]
+	if s == nil || s.stopped {
+		return nil
+	}
+	return []netip.Addr{s.address}
+}
+
 func (h *Host) routeStorageKeys() {
 	const keys = "/v1/storage-pools/{pool}/keys"
 	idOf := func(req *http.Request) keyID { return keyID{req.PathValue("pool"), req.PathValue("namespace")} }
@@ -212,12 +230,8 @@ func (h *Host) routeStorageKeys() {
 			if id.pool == req.PathValue("pool") {
 				list.Keys = append(list.Keys, metalv1.StorageKey{
 					Namespace: id.namespace, Monitors: key.Monitors, Pool: key.Pool, User: key.User, Digest: ceph.KeyDigest(key.Secret), InUse: h.uses(id),
+					OpenFrom: h.openFrom(id),
 				})
-			}
-		}
-		for id, s := range h.sessions {
-			if id.pool == req.PathValue("pool") && !slices.Contains(list.OpenFrom, s.address) {
-				list.OpenFrom = append(list.OpenFrom, s.address)
 			}
 		}
 		slices.SortFunc(list.Keys, func(a, b metalv1.StorageKey) int { return cmp.Compare(a.Namespace, b.Namespace) })

@@ -45,6 +45,8 @@ type Cluster interface {
 	Block(ctx context.Context, a netip.Addr) error
 	Unblock(ctx context.Context, a netip.Addr) error
 	Evict(ctx context.Context, namespace string, addresses []netip.Addr) (others []netip.Addr, _ error)
+	Holders(ctx context.Context, namespace string) ([]ceph.Holder, error)
+	EvictHolder(ctx context.Context, h ceph.Holder) error
 }
 
 // Config configures a [Controller].

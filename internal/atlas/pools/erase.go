@@ -60,6 +60,14 @@ func (c *Controller) Erase(pool, namespace string) (waitingFor string) {
 	return e.waitingFor
 }
 
+// isErasing reports whether [Controller.Erase] is waiting for a namespace.
+func (s *openPool) isErasing(namespace string) bool {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	e := s.erasures[s.pool.Name+"/"+namespace]
+	return e != nil && e.waitingFor != ""
+}
+
 func (c *Controller) reconcileErasure(ctx context.Context, key string) (reconcile.Result, error) {
 	c.mu.Lock()
 	requested := c.erasures[key] != nil && c.erasures[key].running

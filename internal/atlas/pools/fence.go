@@ -168,11 +168,12 @@ func (s *openPool) revokeUnseen(ctx context.Context, host string, u ceph.User) e
 	return s.revoke(ctx, u.Name)
 }
 
-// forgetFormerAddresses deletes the stored addresses of a host that has no fence. Call it only once the host has a key
-// for each disk that it uses, and has none open from another address.
-func (r *keyRun) forgetFormerAddresses(ctx context.Context) error {
-	isObsolete := func(view store.Reader) (bool, error) {
-		addresses, err := r.formerAddresses(view, r.host.Name)
+// forgetFormerAddresses deletes the stored addresses of a host that has no fence, after evicting what the host has left
+// at them. Call it only once the host has a key for each disk that it uses, and has none open from another address.
+func (r *keyRun) forgetFormerAddresses(ctx context.Context, f *keyFacts) error {
+	var addresses []netip.Addr
+	isObsolete := func(view store.Reader) (_ bool, err error) {
+		addresses, err = r.formerAddresses(view, r.host.Name)
 		if len(addresses) == 0 {
 			return false, err
 		}
@@ -186,6 +187,17 @@ func (r *keyRun) forgetFormerAddresses(ctx context.Context) error {
 	})
 	if !obsolete {
 		return err
+	}
+	var revoked []ceph.User
+	for _, a := range addresses {
+		for _, namespace := range f.wanted {
+			revoked = append(revoked, ceph.User{Namespace: namespace, From: a})
+		}
+	}
+	for batch := range slices.Chunk(revoked, keyBatch) {
+		if err := errors.Join(r.evictFormerClients(ctx, f, batch)...); err != nil {
+			return err
+		}
 	}
 	return r.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		if obsolete, err := isObsolete(tx); !obsolete {

@@ -143,9 +143,9 @@ func (r *keyRun) reconcile(ctx context.Context) (reconcile.Result, error) {
 	plan := planKeys(facts)
 	err = r.carryOut(ctx, facts, plan)
 	r.setDenied(errors.Is(err, ceph.ErrDenied))
-	usesOneAddress := facts.has.Address.IsValid() && !slices.ContainsFunc(facts.has.OpenFrom, facts.isFormerAddressInUse)
+	usesOneAddress := facts.has.Address.IsValid() && !facts.usesFormerAddress()
 	if err == nil && usesOneAddress {
-		err = r.forgetFormerAddresses(ctx)
+		err = r.forgetFormerAddresses(ctx, facts)
 	}
 	if err != nil {
 		return reconcile.Result{}, err
@@ -293,12 +293,20 @@ func (r *keyRun) carryOut(ctx context.Context, f *keyFacts, plan keyPlan) error 
 			return err // the others would fail too, and slowly
 		}
 	}
-	for _, u := range f.users {
-		if !slices.Contains(plan.revoke, u.Name) || slices.Contains(failed, u.Namespace) {
-			continue
+	obsolete := slices.DeleteFunc(slices.Clone(f.users), func(u ceph.User) bool {
+		return !slices.Contains(plan.revoke, u.Name) || slices.Contains(failed, u.Namespace)
+	})
+	for batch := range slices.Chunk(obsolete, keyBatch) {
+		// Evict first: the user is the only record that a lock at its address is this host's.
+		for i, err := range r.evictFormerClients(ctx, f, batch) {
+			if err != nil {
+				errs = append(errs, err)
+			} else if err := r.revoke(ctx, batch[i].Name); err != nil {
+				return errors.Join(append(errs, err)...)
+			}
 		}
-		if err := r.revoke(ctx, u.Name); err != nil {
-			return errors.Join(append(errs, err)...)
+		if err := errors.Join(errs...); errors.Is(err, ceph.ErrUnavailable) {
+			return err
 		}
 	}
 	return errors.Join(errs...)

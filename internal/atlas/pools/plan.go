@@ -108,9 +108,10 @@ func planKeys(f *keyFacts) (plan keyPlan) {
 		own := h.host == f.host && h.installation == f.installation && h.storagePool == f.storagePool
 		successor, hasDisk := kept[u.Namespace]
 		obsolete := (own || inherited) && successor != u.Name
+		hasFormerDaemon := u.From != f.has.Address && slices.Contains(keys[u.Namespace].OpenFrom, u.From)
 		switch {
 		case !obsolete:
-		case own && hasDisk && f.isFormerAddressInUse(u.From):
+		case own && hasDisk && hasFormerDaemon:
 			// Keep the user: its clients would stay connected without it, and a fence covers only the addresses of existing users.
 			plan.lingering = true
 		default:
@@ -120,9 +121,11 @@ func planKeys(f *keyFacts) (plan keyPlan) {
 	return plan
 }
 
-// isFormerAddressInUse reports whether the host has a disk open from a, although its routes now choose another address.
-func (f *keyFacts) isFormerAddressInUse(a netip.Addr) bool {
-	return a != f.has.Address && slices.Contains(f.has.OpenFrom, a)
+// usesFormerAddress reports whether the host has a disk open from an address that its routes no longer choose.
+func (f *keyFacts) usesFormerAddress() bool {
+	return slices.ContainsFunc(f.has.Keys, func(key metalv1.StorageKey) bool {
+		return slices.ContainsFunc(key.OpenFrom, func(a netip.Addr) bool { return a != f.has.Address })
+	})
 }
 
 // isElsewhere reports whether key is for a disk in another RADOS pool, as it is if the storage pool was created again

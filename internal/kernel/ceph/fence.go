@@ -77,7 +77,7 @@ func (c Client) Evict(ctx context.Context, namespace string, addresses []netip.A
 		locks, err := c.Locks(ctx, r)
 		for _, l := range locks {
 			if slices.Contains(addresses, l.IP()) {
-				err = errors.Join(err, c.BreakLock(ctx, r, l, "--rbd-blocklist-expire-seconds="+blockSeconds))
+				err = errors.Join(err, c.EvictHolder(ctx, Holder{Image: r, Lock: l}))
 			} else {
 				others = append(others, l.IP())
 			}
@@ -85,6 +85,30 @@ func (c Client) Evict(ctx context.Context, namespace string, addresses []netip.A
 		return err
 	})
 	return others, err
+}
+
+// Holder is the client that has the lock of an image.
+type Holder struct {
+	Image Ref
+	Lock
+}
+
+// Holders returns the clients that have a lock in a namespace.
+func (c Client) Holders(ctx context.Context, namespace string) (holders []Holder, _ error) {
+	err := c.forEachImage(ctx, namespace, func(r Ref) error {
+		locks, err := c.Locks(ctx, r)
+		for _, l := range locks {
+			holders = append(holders, Holder{Image: r, Lock: l})
+		}
+		return err
+	})
+	return holders, err
+}
+
+// EvictHolder blocks one client for good, and then breaks its lock. It does not affect other clients at the same
+// address, and does nothing if the client no longer has the lock.
+func (c Client) EvictHolder(ctx context.Context, h Holder) error {
+	return c.BreakLock(ctx, h.Image, h.Lock, "--rbd-blocklist-expire-seconds="+blockSeconds)
 }
 
 // forEachImage calls f with each image of a namespace, and ignores those that are deleted meanwhile.

@@ -131,8 +131,8 @@ func (d *Disks) ListKeys(ctx context.Context, pool, monitor string) (*metalv1.St
 	if err := d.checkHost(ctx); err != nil {
 		list.Fault = err.Error()
 	}
-	var err error
-	if list.OpenFrom, err = d.openFrom(pool); err != nil {
+	openFrom, err := d.openFrom(ctx, pool)
+	if err != nil {
 		return nil, err
 	}
 	prefix := keyName(pool, "")
@@ -146,6 +146,7 @@ func (d *Disks) ListKeys(ctx context.Context, pool, monitor string) (*metalv1.St
 				Namespace: strings.TrimPrefix(r.Name, prefix), Monitors: r.Spec.Monitors, Pool: r.Spec.Pool,
 				User: r.Spec.User, Digest: ceph.KeyDigest(r.Spec.Secret),
 			}
+			key.OpenFrom = openFrom[key.Namespace]
 			if key.InUse, err = inUse(v, pool, key.Namespace); err != nil {
 				return err
 			}
@@ -156,20 +157,29 @@ func (d *Disks) ListKeys(ctx context.Context, pool, monitor string) (*metalv1.St
 	return list, err
 }
 
-// openFrom returns the addresses from which disks of a pool are open. It includes those of daemons that have died,
-// whose writes may still arrive.
-func (d *Disks) openFrom(pool string) (addresses []netip.Addr, _ error) {
+// openFrom returns the addresses of the running daemons of a pool, by namespace. It omits a daemon that has died, so that
+// the server evicts it if its address is no longer the host's.
+func (d *Disks) openFrom(ctx context.Context, pool string) (map[string][]netip.Addr, error) {
 	entries, err := os.ReadDir(d.root())
 	if err != nil && !errors.Is(err, os.ErrNotExist) {
 		return nil, fmt.Errorf("list the open shared disks: %w", err)
 	}
+	addresses := map[string][]netip.Addr{}
 	for _, e := range entries {
-		state, err := readState(filepath.Join(d.root(), e.Name()))
+		dir := filepath.Join(d.root(), e.Name())
+		state, err := readState(dir)
 		if err != nil {
 			return nil, err
 		}
-		if state.Pool == pool && state.Address.IsValid() && !slices.Contains(addresses, state.Address) {
-			addresses = append(addresses, state.Address)
+		if state.Pool != pool || !state.Address.IsValid() {
+			continue
+		}
+		runs, err := d.Daemons.HasStorageDaemon(ctx, dir)
+		if err != nil {
+			return nil, fmt.Errorf("find the storage daemon of %s: %w", describe(state.Name), err)
+		}
+		if runs {
+			addresses[state.Image.Namespace] = append(addresses[state.Image.Namespace], state.Address)
 		}
 	}
 	return addresses, nil

@@ -1,6 +1,7 @@
 package shared
 
 import (
+	"context"
 	"encoding/json"
 	"errors"
 	"net/netip"
@@ -10,6 +11,7 @@ import (
 	"testing"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/testkit"
@@ -58,18 +60,40 @@ func TestKeysOfBothPoolsAreInUseDuringAMove(t *testing.T) {
 	}
 }
 
-func TestListHasAddressesOfOpenDisks(t *testing.T) {
-	d := New(Config{BaseDir: t.TempDir(), Store: testkit.Store(t, KeyRecords.Kind)})
-	first, second := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
-	for lun, state := range []openDisk{{Pool: "ceph", Address: first}, {Pool: "ceph", Address: first}, {Pool: "other", Address: second}, {}} {
-		data, err := json.Marshal(state)
-		err = errors.Join(err, os.MkdirAll(d.dir(1, lun), 0o700), os.WriteFile(filepath.Join(d.dir(1, lun), stateName), data, 0o600))
-		if err != nil {
+// daemonsIn has the directories in which a storage daemon runs.
+type daemonsIn struct {
+	Daemons
+	dirs map[string]bool
+}
+
+func (d daemonsIn) HasStorageDaemon(_ context.Context, dir string) (bool, error) {
+	return d.dirs[dir], nil
+}
+
+func TestKeysHaveAddressesOfRunningDaemons(t *testing.T) {
+	daemons := daemonsIn{dirs: map[string]bool{}}
+	d := New(Config{BaseDir: t.TempDir(), Daemons: daemons, Store: testkit.Store(t, KeyRecords.Kind, vm.Records.Kind)})
+	address := netip.MustParseAddr("192.0.2.1")
+	for slot, disk := range []struct{ vm, pool string }{{"running", "ceph"}, {"dead", "ceph"}, {"elsewhere", "other"}, {"starting", ""}} {
+		dir, namespace := d.dir(slot, 0), metalv1.VMNamespace(disk.vm)
+		daemons.dirs[dir] = disk.vm != "dead"
+		data, err := json.Marshal(openDisk{Pool: disk.pool, Image: ceph.Ref{Namespace: namespace}, Address: address})
+		err = errors.Join(err, os.MkdirAll(dir, 0o700), os.WriteFile(filepath.Join(dir, stateName), data, 0o600))
+		if err := errors.Join(err, d.PutKey(t.Context(), "ceph", namespace, validKey())); err != nil {
 			t.Fatal(err)
 		}
 	}
 	list, err := d.ListKeys(t.Context(), "ceph", "")
-	if err != nil || !slices.Equal(list.OpenFrom, []netip.Addr{first}) {
-		t.Errorf("got %+v (%v), want only the address %s", list, err, first)
+	if err != nil || len(list.Keys) != 4 {
+		t.Fatalf("got %+v (%v), want four keys", list, err)
+	}
+	for _, key := range list.Keys {
+		var want []netip.Addr
+		if key.Namespace == metalv1.VMNamespace("running") {
+			want = append(want, address)
+		}
+		if !slices.Equal(key.OpenFrom, want) {
+			t.Errorf("%s is open from %v, want %v", key.Namespace, key.OpenFrom, want)
+		}
 	}
 }

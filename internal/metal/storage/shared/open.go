@@ -9,6 +9,7 @@ import (
 	"net/netip"
 	"os"
 	"path/filepath"
+	"slices"
 	"strconv"
 	"strings"
 	"sync"
@@ -23,7 +24,8 @@ import (
 
 // A daemon that is killed can leave writes in the host's socket buffers, which would overwrite later ones whenever
 // they arrive. It holds its image's lock from its first write until it exits cleanly, so before anything else may
-// write, the host blocklists the holder of any lock that has the host's address.
+// write, the host blocklists the holder of any lock that has the host's address. Its key cannot do that for an address
+// that it no longer has, so it waits for the server to evict such a holder.
 //
 // The directory of an open disk records that duty: it is durable before the daemon starts, and removed last.
 const (
@@ -106,7 +108,7 @@ func (d *Disks) Open(ctx context.Context, r *vm.Record, disk vm.SharedDisk) (soc
 		}
 		// Growth needs the image's lock, which a dead daemon does not release.
 		if active.Bytes < want.Bytes && !runs {
-			if err := claim(ctx, r, client, want.with(client)); err != nil {
+			if err := claim(ctx, r, dir, client, want.with(client)); err != nil {
 				return err
 			}
 		}
@@ -140,7 +142,7 @@ func (d *Disks) restart(ctx context.Context, r *vm.Record, dir string, client ce
 		return err
 	}
 	want = want.with(client)
-	if err := claim(ctx, r, client, want); err != nil {
+	if err := claim(ctx, r, dir, client, want); err != nil {
 		return err
 	}
 	if err := d.writeState(dir, uid, want); err != nil {
@@ -175,8 +177,16 @@ func mayHaveUEFI(r *vm.Record) bool {
 
 // claim fences this host's former clients of a disk, for which no daemon may be running. It returns
 // vm.ErrStorageUnavailable if another machine holds the disk's lock, unless a live migration is handing the disk over.
-func claim(ctx context.Context, r *vm.Record, client ceph.Client, o openDisk) error {
+func claim(ctx context.Context, r *vm.Record, dir string, client ceph.Client, o openDisk) error {
+	last, err := readState(dir)
+	if err != nil {
+		return err
+	}
 	foreign, err := breakOwnLocks(ctx, client, o)
+	// Wait even during a migration; otherwise the next daemon would take the lock without blocklisting the last one.
+	if slices.ContainsFunc(foreign, func(lock ceph.Lock) bool { return lock.IP() == last.Address }) {
+		return unavailablef("waiting for the server to unlock %s, which was open from this host's former address %s", describe(o.Name), last.Address)
+	}
 	// Ceph passes the lock on to whoever asks. A migration relies on that, but two guests would take turns writing.
 	handsOver := r.Spec.Hold() == vm.HoldIncoming || (r.Spec.Lock != nil && hasGuest(r))
 	if len(foreign) == 0 || handsOver {
