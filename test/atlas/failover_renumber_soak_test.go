@@ -1,6 +1,6 @@
 //go:build integration && soak
 
-//soak:part failover
+//soak:part ceph
 
 package atlas
 
