@@ -82,9 +82,9 @@ func checkTables(ns *namespace) Finding {
 	guest.Spec = metalv1.NetworkSpec{Egress: metalv1.EgressUplink, PublicIPv4: netip.MustParseAddr("192.0.2.1"), PublicMbps: 1}
 	guest.Spec.Firewall = metalv1.Firewall{Enabled: true, Ingress: []metalv1.FirewallRule{{Protocol: "tcp", Ports: "1-2", Prefixes: []netip.Prefix{all}}}}
 	var digest [sha256.Size]byte
-	_, err := ns.ensureTable(inetTable("host"), nil, digest, host.build)
+	_, err := ns.ensureTable("host", nil, digest, host.build)
 	if err == nil {
-		_, err = ns.ensureTable(inetTable("guest"), nil, digest, guest.build)
+		_, err = ns.ensureTable("guest", nil, digest, guest.build)
 	}
 	return finding("nftables", "load host and guest rules", err)
 }

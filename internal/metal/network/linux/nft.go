@@ -78,11 +78,12 @@ func (r *ruleset) rule(c *nftables.Chain, parts ...[]expr.Any) {
 }
 
 // deleteTable deletes a table if it exists.
-func (n *namespace) deleteTable(table *nftables.Table) error {
+func (n *namespace) deleteTable(name string) error {
 	conn, err := nftables.New(nftables.WithNetNSFd(n.fd))
 	if err != nil {
 		return fmt.Errorf("open nftables: %w", err)
 	}
+	table := inetTable(name)
 	conn.AddTable(table)
 	conn.DelTable(table)
 	return conn.Flush()
@@ -98,8 +99,8 @@ type appliedTable struct {
 
 // ensureTable rewrites the table unless both its inputs, identified by digest, and its kernel state
 // still match prev. It returns the value to pass as prev next time.
-func (n *namespace) ensureTable(table *nftables.Table, prev *appliedTable, digest [sha256.Size]byte, build func(*ruleset)) (*appliedTable, error) {
-	name := table.Name
+func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.Size]byte, build func(*ruleset)) (*appliedTable, error) {
+	table := inetTable(name)
 	q, err := n.queryTables()
 	if err != nil {
 		return nil, fmt.Errorf("open nftables: %w", err)

@@ -203,7 +203,7 @@ func (s *shared) ensureTable() error {
 	}
 	rules.Bridges, rules.Ports = s.connectedPorts()
 	sum := digest(rules)
-	table, err := n.host.ensureTable(inetTable(n.table()), s.table, sum, func(r *ruleset) {
+	table, err := n.host.ensureTable(n.table(), s.table, sum, func(r *ruleset) {
 		if s.table != nil && s.table.digest == sum {
 			n.Log.Warn("another process changed the host's nftables table; restoring it", "table", n.table())
 		}
@@ -501,7 +501,7 @@ func (s *shared) deleteTableIfUnused() error {
 	if err := s.ensureClaims(); err != nil {
 		return err
 	}
-	if err := s.network.host.deleteTable(inetTable(s.network.table())); err != nil {
+	if err := s.network.host.deleteTable(s.network.table()); err != nil {
 		return fmt.Errorf("remove table %s: %w", s.network.table(), err)
 	}
 	return s.view.deleteBlackhole(s.network.uncheckedMark())

@@ -141,7 +141,7 @@ func (t *guestTable) ensure(rules *guestRules) (err error) {
 	}
 	if t.rules != nil {
 		t.rules.MeshNAT = t.meshNAT.Load() && t.rules.Spec.MeshIPv4.IsValid()
-		t.applied, err = t.ns.ensureTable(inetTable(guestTableName), t.applied, digest(t.rules), t.rules.build)
+		t.applied, err = t.ns.ensureTable(guestTableName, t.applied, digest(t.rules), t.rules.build)
 	}
 	return err
 }
