@@ -218,7 +218,7 @@ func (s *shared) ensureClaims() error {
 	if hasAddress {
 		uplinks = s.inspectLAN().uplinks
 	}
-	return e.filters.keepOnly(s.view, uplinks)
+	return e.filters.pruneUplinks(s.view, uplinks)
 }
 
 // ensureRoutedFilters installs the epoch filters on a veth and, if it has a claim, on the uplinks. Every veth needs
@@ -296,6 +296,7 @@ func (s *shared) readYields() error {
 	return nil
 }
 
+// recordYields starts or renews the yield of each claim whose count of broadcasts has grown.
 func (s *shared) recordYields(stored map[claimKey]claimValue) {
 	e := &s.epochs
 	for key, value := range stored {

@@ -27,7 +27,7 @@ type epochFilters struct {
 	uplinks map[int]bool
 }
 
-// epochFilterPrefix is followed by the ID of the map in the name of a filter, where a restarted daemon finds it.
+// epochFilterPrefix starts the name of each filter. The rest is the ID of the map, so that a restarted daemon can find it.
 // Change the version along with the programs or the layout of the map.
 func (n names) epochFilterPrefix() string { return n.table() + "-epochs-1-map-" }
 
@@ -59,6 +59,7 @@ func (f *epochFilters) adopt(v *view) error {
 	return nil
 }
 
+// installedOn returns the epoch filters of a link.
 func (f *epochFilters) installedOn(v *view, link netlink.Link) (installed []*netlink.BpfFilter, _ error) {
 	for _, parent := range []uint32{netlink.HANDLE_MIN_INGRESS, netlink.HANDLE_MIN_EGRESS} {
 		filters, err := v.FilterList(link, parent)
@@ -102,7 +103,7 @@ func (f *epochFilters) load() (err error) {
 		uplink.close()
 		veth.close()
 		port.close()
-		return err
+		return fmt.Errorf("load the failover filters: %w", err)
 	}
 	f.uplink = uplink
 	f.veth = veth
@@ -118,11 +119,11 @@ func (f *epochFilters) close() {
 	_ = f.claims.Close()
 }
 
-// keepOnly removes the filters from all uplinks but the given ones. It leaves the qdisc, which other programs may be
+// pruneUplinks removes the filters from all uplinks but those in keep. It leaves the qdisc, which other programs may be
 // using by then.
-func (f *epochFilters) keepOnly(v *view, uplinks []probeLink) error {
+func (f *epochFilters) pruneUplinks(v *view, keep []probeLink) error {
 	former := maps.Clone(f.uplinks)
-	for _, uplink := range uplinks {
+	for _, uplink := range keep {
 		delete(former, uplink.Attrs().Index)
 	}
 	for index := range former {

@@ -18,7 +18,7 @@ type claimKey struct {
 
 // claimValue is a claim in the BPF map.
 type claimValue struct {
-	// Broadcasts counts those with a higher epoch. The claim is yielded unless it is zero.
+	// Broadcasts counts the probes and notices with a higher epoch. The claim is yielded unless it is zero.
 	Broadcasts uint64
 	Tag        epochTag
 	_          [2]byte
@@ -31,10 +31,20 @@ type claimValue struct {
 	_    [4]byte
 }
 
-// The layouts of claimKey and claimValue.
+// The offsets in a claimKey, and its size.
 const (
-	keyAddress, keyPort, keyBytes                               = 0, 4, 8
-	valueBroadcasts, valueTag, valueMAC, valueIndex, valueBytes = 0, 8, 16, 24, 48
+	keyAddress = 0
+	keyPort    = 4
+	keyBytes   = 8
+)
+
+// The offsets in a claimValue, and its size.
+const (
+	valueBroadcasts = 0
+	valueTag        = 8
+	valueMAC        = 16
+	valueIndex      = 24
+	valueBytes      = 48
 )
 
 // Offsets in an Ethernet frame.
@@ -52,8 +62,10 @@ const (
 const (
 	skbRegister   = asm.R6
 	claimRegister = asm.R7
-	// stackKey is a claimKey, and stackField six bytes of the frame.
-	stackKey, stackField = -8, -16
+	// stackKey is the stack offset of a claimKey.
+	stackKey = -8
+	// stackField is the stack offset of six bytes that are copied from the frame.
+	stackField = -16
 )
 
 // hearProbes yields a public address after a probe with a higher epoch.

@@ -94,6 +94,7 @@ func (t tcFilters) ensureFilters(v *view, link netlink.Link) error {
 	return t.ensureFiltersAs(filterID{name: filterName, handle: 1}, v, link)
 }
 
+// ensureFiltersAs is like ensureFilters, but lets the filters coexist with those of another ID.
 func (t tcFilters) ensureFiltersAs(id filterID, v *view, link netlink.Link) error {
 	const maxPriority = 16
 	index := link.Attrs().Index
@@ -144,7 +145,7 @@ func (v *view) ensureClsact(link netlink.Link) error {
 	if err != nil {
 		return fmt.Errorf("list qdiscs of %s: %w", name, err)
 	}
-	// That qdisc would accept an egress filter, but run it on ingress.
+	// An ingress qdisc would accept an egress filter, but run it on ingress.
 	if slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "ingress" }) {
 		return fmt.Errorf("add clsact qdisc to %s: it has an ingress qdisc; replace that with clsact, which takes the same filters", name)
 	}

@@ -33,7 +33,8 @@ func (s *shared) sendNotices() (err error) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
 	for _, claim := range s.epochs.claims {
-		if claim.isBridged() && claim.Tag.hasFailedOver() && time.Since(s.epochs.notifiedAt[claim]) >= noticeInterval {
+		needsNotices := claim.isBridged() && claim.Tag.hasFailedOver()
+		if needsNotices && time.Since(s.epochs.notifiedAt[claim]) >= noticeInterval {
 			err = errors.Join(err, s.notify(claim))
 		}
 	}
@@ -54,7 +55,8 @@ func (s *shared) notify(claim epochClaim) error {
 	return err
 }
 
-// planNotices bypasses the bridge, which sends the host's frames only to the VLANs that the host is a member of.
+// planNotices returns the frames to send for a claim. They bypass the bridge, which sends the host's frames only to the
+// VLANs that the host is a member of.
 func (s *shared) planNotices(claim epochClaim) (all []notice, _ error) {
 	v := s.view
 	port, ok := v.links[claim.Link]
