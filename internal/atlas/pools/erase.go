@@ -129,7 +129,10 @@ func (c *Controller) tryErase(ctx context.Context, pool, namespace string) (wait
 	if err := s.cluster.RemoveObject(ctx, namespace, metalv1.VariablesObject); err != nil {
 		return "", fmt.Errorf("remove the UEFI variables: %w", err)
 	}
-	return "", s.cluster.RemoveObject(ctx, namespace, metalv1.RecordObject)
+	if err := s.cluster.RemoveObject(ctx, namespace, metalv1.RecordObject); err != nil {
+		return "", fmt.Errorf("remove the VM's record: %w", err)
+	}
+	return "", nil
 }
 
 // checkNoKeys returns "" if the pool is usable, and Ceph confirms that nobody has a key for the namespace.

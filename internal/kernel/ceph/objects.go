@@ -36,7 +36,7 @@ func nextVersion(versions []string, now time.Time) string {
 	var sequence uint64
 	if len(versions) > 0 {
 		digits, _, _ := strings.Cut(versions[len(versions)-1], ".")
-		sequence, _ = strconv.ParseUint(digits, 10, 64) // only PutObject creates keys
+		sequence, _ = strconv.ParseUint(digits, 10, 64) // only PutCurrent creates keys
 	}
 	return fmt.Sprintf("%020d.%020d", sequence+1, now.UnixNano())
 }

@@ -64,8 +64,8 @@ func (c *Controller) saveForFailover(ctx context.Context, r *vm.Record) error {
 	return c.cfg.Failover.Save(ctx, r.Name)
 }
 
-// updatePermit must precede each step, so that the permit exists before the guest runs, and is gone before a hold that
-// hands the guest over counts as applied.
+// updatePermit grants or revokes the permit to save the UEFI variables without metald. It must precede each step, so that
+// the permit exists before the guest runs, and is gone before a hold that hands the guest over counts as applied.
 func (c *Controller) updatePermit(ctx context.Context, r *vm.Record) error {
 	if r.Spec.StoragePool == "" {
 		return nil

@@ -171,7 +171,8 @@ func (m *Manager) save(ctx context.Context, id string) (*vm.Record, error) {
 		m.savedVariables.Delete(id)
 		return r, err
 	}
-	// The variables come first. Otherwise, the record could show a restore as complete while the pool has the former ones.
+	// The variables come first. Otherwise, the record could show a restore as complete while the pool still
+	// has the variables from before it.
 	if variablesErr := m.saveVariables(ctx, r); variablesErr != nil {
 		return r, errors.Join(err, variablesErr)
 	}

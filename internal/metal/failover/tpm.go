@@ -220,8 +220,11 @@ func (m *Manager) loadDestinationState(ctx context.Context, r *vm.Record) (state
 		}
 	}
 	latest, err := m.loadVariables(ctx, r)
+	if err != nil {
+		return state, err
+	}
 	if latest != nil && latest.Migration == r.Spec.Lock.ID {
 		state.FirmwareVars = latest.Variables
 	}
-	return state, err
+	return state, nil
 }

@@ -106,7 +106,7 @@ func TestConfirmedTPMChangesAreSaved(t *testing.T) {
 	}
 }
 
-func TestUnsavedStateChangesAreNotConfirmed(t *testing.T) {
+func TestUnsavedTPMChangesAreNotConfirmed(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		h := newHost(t, &pool{})
 		h.runVM()

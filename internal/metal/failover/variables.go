@@ -25,7 +25,8 @@ func mayRunGuest(r *vm.Record) bool {
 	hold := r.Spec.Hold()
 	shuttingDown := hold == vm.HoldStopped && !r.Status.Checkpoint.HoldApplied
 	isHere := hold == vm.HoldNone || hold == vm.HoldSending || shuttingDown
-	return isHere && !r.Spec.Recovering && !r.Spec.Discarded && !r.Deleting()
+	isUsable := !r.Spec.Recovering && !r.Spec.Discarded && !r.Deleting()
+	return isHere && isUsable
 }
 
 // UpdatePermit implements [vm.Failover].
@@ -51,14 +52,16 @@ func (m *Manager) saveVariables(ctx context.Context, r *vm.Record) error {
 		return nil
 	}
 	m.savedVariables.Delete(r.Name) // a write that fails may still take effect
-	if err := m.Pool.SaveVariables(ctx, r.Spec.StoragePool, r.Name, func() ([]byte, error) { return m.readVariables(ctx, r.Name) }); err != nil {
+	read := func() ([]byte, error) { return m.readVariables(ctx, r.Name) }
+	if err := m.Pool.SaveVariables(ctx, r.Spec.StoragePool, r.Name, read); err != nil {
 		return fmt.Errorf("save the UEFI variables: %w", err)
 	}
 	m.savedVariables.Store(r.Name, version)
 	return nil
 }
 
-// readVariables returns the encoded variables of a VM, unless a migration has begun while the pool was slow to respond.
+// readVariables returns the encoded variables of a VM. It fails if this host no longer owns the record, as when a
+// migration has begun while the pool was slow to respond.
 func (m *Manager) readVariables(ctx context.Context, id string) ([]byte, error) {
 	r, err := vm.Load(ctx, m.Store, id)
 	if err != nil {

@@ -10,7 +10,11 @@ import (
 	"path/filepath"
 	"slices"
 	"syscall"
+	"time"
 )
+
+// TimestampTick is longer than the resolution of file timestamps.
+const TimestampTick = 100 * time.Millisecond
 
 // StripPath returns the cause of a path or link error, and any other error unchanged.
 func StripPath(err error) error {

@@ -15,9 +15,6 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 )
 
-// timestampTick is longer than the resolution of file timestamps.
-const timestampTick = 100 * time.Millisecond
-
 // AllDeviceState is all that a VM whose disks are shared keeps on its host.
 type AllDeviceState struct {
 	Live DeviceState `json:"live,omitzero"`
@@ -32,7 +29,7 @@ func (d *Disks) LiveStateVersion(id string) (version string) {
 	for _, f := range stateFiles {
 		if info, err := os.Lstat(filepath.Join(d.dir(id), f.live)); err == nil {
 			// A later write in the same tick would not change the time, so such a version must not last.
-			recent := time.Since(info.ModTime()) < timestampTick
+			recent := time.Since(info.ModTime()) < fsutil.TimestampTick
 			version += fmt.Sprintln(f.live, info.Size(), info.ModTime().UnixNano(), recent)
 		}
 	}

@@ -23,12 +23,8 @@ import (
 	"freehold.dev/freehold/internal/metal/fsutil"
 )
 
-const (
-	// pollInterval also limits the work that one guest can cause.
-	pollInterval = time.Second
-	// timestampTick is longer than the resolution of file timestamps.
-	timestampTick = 100 * time.Millisecond
-)
+// pollInterval is how often a Saver checks the file. It also limits the work that one guest can cause.
+const pollInterval = time.Second
 
 // Copy is the content of the object in the pool.
 type Copy struct {
@@ -81,8 +77,8 @@ func readPermit(path string) (p permit, ok bool) {
 	return p, ok
 }
 
-// Permit lets a Saver save the variables at path. migration is the ID of the one that is bringing the guest to this
-// host, or "". It is idempotent, and does nothing if the directory of path does not exist.
+// Permit lets a Saver save the variables at path. If a migration is bringing the guest to this host, pass its ID.
+// Permit is idempotent, and does nothing if the directory of path does not exist.
 func Permit(path, migration string) error {
 	p, ok := readPermit(path)
 	if ok && p.Migration == migration {
@@ -112,14 +108,14 @@ func Revoke(path string) error {
 	return nil
 }
 
-// versionOf identifies the content of a file, or returns "" if it is missing. Unless the version is settled, a write
-// may leave it unchanged.
+// versionOf identifies the content of a file, or returns "" if it is missing. settled is false while the file is so
+// recent that another write could leave its version unchanged.
 func versionOf(path string) (version string, settled bool) {
 	info, err := os.Lstat(path)
 	if err != nil {
 		return "", false
 	}
-	return fmt.Sprint(info.ModTime().UnixNano()), time.Since(info.ModTime()).Abs() >= timestampTick
+	return fmt.Sprint(info.ModTime().UnixNano()), time.Since(info.ModTime()).Abs() >= fsutil.TimestampTick
 }
 
 // Saver keeps the copy in the pool current.
@@ -145,7 +141,8 @@ func (s Saver) Run(ctx context.Context) {
 		case <-ticker.C:
 		}
 		version, settled := versionOf(s.Path)
-		if _, permitted := s.permitFor(version); !permitted || version == saved {
+		_, permitted := s.permitFor(version)
+		if !permitted || version == saved {
 			continue
 		}
 		err := s.Put(ctx, s.read)

@@ -168,7 +168,7 @@ func (d *Disks) restart(ctx context.Context, r *vm.Record, dir string, client ce
 	return errors.Join(err, context.Cause(starting), d.Daemons.StopStorageDaemon(ctx, dir))
 }
 
-// mayHaveUEFI is also true before the first launch, which needs the open disk to choose the firmware.
+// mayHaveUEFI reports whether r boots with UEFI, or still could: the first launch needs the open disk to choose the firmware.
 func mayHaveUEFI(r *vm.Record) bool {
 	hardware := r.Status.Checkpoint.Hardware
 	hasBIOS := hardware != nil && hardware.Firmware.Type == metalv1.FirmwareBIOS

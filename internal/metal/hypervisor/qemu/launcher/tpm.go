@@ -130,16 +130,17 @@ func runProxy(saveSocket string) error {
 	return tpmproxy.Run(qemu, swtpm, func(ctx context.Context) (net.Conn, error) { return fspath.Dial(ctx, saveSocket) })
 }
 
-// startTied starts cmd with one end of a new lifeline as its last descriptor, and returns the end for QEMU.
+// startTied starts cmd with one end of a new lifeline as its last descriptor, and returns the other end, for the program
+// that the launcher executes.
 func startTied(cmd *exec.Cmd) (lifeline int, _ error) {
 	ends, err := newLifeline()
 	if err != nil {
-		return 0, fmt.Errorf("tie it to QEMU: %w", err)
+		return 0, fmt.Errorf("create the lifeline: %w", err)
 	}
-	// The originals stay open until QEMU is executed, so that this process lives to report an error.
+	// The originals stay open until that program is executed, so that this process lives to report an error.
 	theirs, err := unix.FcntlInt(uintptr(ends[0]), unix.F_DUPFD_CLOEXEC, 0)
 	if err != nil {
-		return 0, fmt.Errorf("tie it to QEMU: %w", err)
+		return 0, fmt.Errorf("duplicate the lifeline: %w", err)
 	}
 	cmd.ExtraFiles = append(cmd.ExtraFiles, os.NewFile(uintptr(theirs), "lifeline"))
 	if err := cmd.Start(); err != nil {

@@ -16,8 +16,8 @@ import (
 const (
 	// saverFlag makes [Main] run a [VariableSaver].
 	saverFlag = "--save-uefi-variables"
-	// saverVariable passes the [VariableSaver] in the environment, which is hidden from other users.
-	saverVariable = "FREEHOLD_SAVER"
+	// saverEnvKey passes the [VariableSaver] in the environment, which is hidden from other users.
+	saverEnvKey = "FREEHOLD_SAVER"
 	// saverLifelineFD is the storage daemon's end of the pipe that ties it to the saver.
 	saverLifelineFD = LockFD - 4
 )
@@ -35,7 +35,7 @@ type VariableSaver struct {
 }
 
 // startSaver runs this program as the saver. It stays root, because it needs both the VM's file and the daemon's key,
-// which neither user may get from the other. Like metald, it does not interpret the file.
+// and the users of the VM and the daemon must each have only one of them. Like metald, it does not interpret the file.
 func startSaver(s VariableSaver, claim *Claim) error {
 	config, err := json.Marshal(s)
 	if err != nil {
@@ -49,7 +49,7 @@ func startSaver(s VariableSaver, claim *Claim) error {
 	command := os.Args[:len(os.Args)-1] // without the daemon's directory
 	lifeline, err := startTied(&exec.Cmd{
 		Path: "/proc/self/exe", Args: slices.Concat(command, []string{saverFlag}), Stderr: os.Stderr, ExtraFiles: []*os.File{lock},
-		Env: []string{"GOMAXPROCS=1", "PATH=" + s.SearchPath, saverVariable + "=" + string(config)},
+		Env: []string{"GOMAXPROCS=1", "PATH=" + s.SearchPath, saverEnvKey + "=" + string(config)},
 	})
 	if err != nil {
 		return err
@@ -60,12 +60,13 @@ func startSaver(s VariableSaver, claim *Claim) error {
 // runSaver is the process that startSaver starts. It runs until it is killed.
 func runSaver() error {
 	var s VariableSaver
-	if err := json.Unmarshal([]byte(os.Getenv(saverVariable)), &s); err != nil {
+	if err := json.Unmarshal([]byte(os.Getenv(saverEnvKey)), &s); err != nil {
 		return fmt.Errorf("decode the configuration: %w", err)
 	}
 	put := func(ctx context.Context, read func() ([]byte, error)) error {
 		return s.Client.PutCurrent(ctx, s.Namespace, s.Object, read)
 	}
-	uefivars.Saver{Path: s.Path, MaxBytes: s.MaxBytes, Put: put, Logger: slog.New(slog.NewTextHandler(os.Stderr, nil))}.Run(context.Background())
+	saver := uefivars.Saver{Path: s.Path, MaxBytes: s.MaxBytes, Put: put, Logger: slog.New(slog.NewTextHandler(os.Stderr, nil))}
+	saver.Run(context.Background())
 	return nil
 }
