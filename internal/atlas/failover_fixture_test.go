@@ -2,7 +2,6 @@ package atlas_test
 
 import (
 	"context"
-	"errors"
 	"fmt"
 	"log/slog"
 	"net/netip"
@@ -172,20 +171,6 @@ func (o *outage) repair(name string) {
 	host.Intercept(nil)
 	host.FailLaunches(nil)
 	host.FailRecoveries(nil)
-}
-
-// rejoin stores a host that was removed.
-func (o *outage) rejoin(name string) {
-	host := &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
-	host.Status.Registration = o.Host(name).Registration
-	host.Status.RegisteredAt = time.Now().Add(2 * time.Second)
-	atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, "Joining", "")
-	o.Update(func(tx store.Tx) error {
-		if err := errors.Join(atlas.RequireFenceCheck(tx, &host.Status), atlas.Hosts.Create(tx, host)); err != nil {
-			return err
-		}
-		return atlas.SaveHost(tx, host)
-	})
 }
 
 // eventually waits until problems returns none.

@@ -265,7 +265,7 @@ func (m *model) damageRecords(host string) {
 func (m *model) bringBack(host string) {
 	m.repair(host)
 	if m.removed == host {
-		m.rejoin(host)
+		m.Rejoin(host)
 		m.removed = ""
 	}
 }

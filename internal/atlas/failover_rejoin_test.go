@@ -71,7 +71,7 @@ func TestRejoinedHostIsNotReadyWhileFenced(t *testing.T) {
 					if !hasRoute {
 						machine.SetStorageRoute(netip.Addr{}, "")
 					}
-					o.rejoin(name)
+					o.Rejoin(name)
 					if !hasRoute {
 						o.heldBack(name, "no route to Ceph")
 						machine.SetStorageRoute(machine.Registration.Address, "")
@@ -96,7 +96,7 @@ func TestUnrelatedHostIsNotHeldUpByFence(t *testing.T) {
 					o.rename(o.Host("h1"), "h4")
 					o.rename(machine, name)
 					o.SetCephFaults(atlastest.CephFaults{Down: true})
-					o.rejoin(name)
+					o.Rejoin(name)
 					wait.Within(t, 15*time.Second, "the host is Ready", func() (*atlas.Host, bool) {
 						host := atlastest.Get(o.Region, atlas.Hosts, name)
 						return host, atlas.HostReady(host)
@@ -115,7 +115,7 @@ func TestHostJoinsFromAddressOfFencedHost(t *testing.T) {
 		o.kill("h1")
 		o.failedOver("db", "h1")
 		o.NewHost("h4", atlastest.Capacity(4096)).SetStorageRoute(o.Host("h1").Registration.Address, "")
-		o.rejoin("h4")
+		o.Rejoin("h4")
 		o.heldBack("h4", "fenced as host h1")
 		o.removeHost("h1")
 		o.eventually("the fence is lifted", o.fencesLeft)
@@ -135,7 +135,7 @@ func (o *outage) replaceBeforeFence() (old, replacement *atlastest.Host) {
 	replacement.SetDown(true)
 	o.rename(old, "h4")
 	o.rename(replacement, "h1")
-	o.rejoin("h1")
+	o.Rejoin("h1")
 	return old, replacement
 }
 
@@ -153,7 +153,7 @@ func TestNamesakeDoesNotInheritLaterFence(t *testing.T) {
 			o.stays("db", "h1", "did not have the VM")
 			o.removeHost("h1")
 			o.failedOver("db", "h1")
-			o.rejoin("h1")
+			o.Rejoin("h1")
 		},
 	} {
 		t.Run(name, func(t *testing.T) {

@@ -72,7 +72,7 @@ func TestRenumberedHostRegainsItsDisks(t *testing.T) {
 			o.removeHost("h1")
 			o.Host("h1").Renumber(newAddress)
 			<-time.After(5 * time.Minute)
-			o.rejoin("h1")
+			o.Rejoin("h1")
 		},
 		"while the host is fenced": func(o *outage) {
 			o.createOn("h1", "web", failsOver)

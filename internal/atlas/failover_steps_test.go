@@ -203,7 +203,7 @@ func TestHostIsRemovedDuringMigration(t *testing.T) {
 				o.Host("h2").Intercept(nil)
 				o.failedOver("db", removed)
 				o.repair(removed)
-				o.rejoin(removed)
+				o.Rejoin(removed)
 				o.recovers()
 			})
 		})
@@ -290,7 +290,7 @@ func TestDetachedVolumeLeavesLostHost(t *testing.T) {
 				o.must(o.tryUpdate("db", attachData))
 				o.has("db", "old", "old")
 				if name == "removed" {
-					o.rejoin("h1")
+					o.Rejoin("h1")
 				}
 				o.recovers()
 			})
@@ -307,7 +307,7 @@ func TestFenceStaysWhileGuestHasRescuedVolume(t *testing.T) {
 		o.volumeIs("Detached h2 True")
 		o.create("web", inCeph, withData)
 		o.repair("h1")
-		o.rejoin("h1")
+		o.Rejoin("h1")
 		<-time.After(time.Minute)
 		if got := fmt.Sprint(o.fencesLeft()); len(o.Blocked()) != 1 || !strings.Contains(got, "reboot the host") {
 			t.Fatalf("the host is not blocked, or does not say why: %s", got)

@@ -288,7 +288,7 @@ func TestRemovedHostIsFenced(t *testing.T) {
 				o.stop()
 				o.Host("h1").Rename(test.rejoinAs)
 				o.start()
-				o.rejoin(test.rejoinAs)
+				o.Rejoin(test.rejoinAs)
 				o.recovers()
 			})
 		})
@@ -306,12 +306,12 @@ func TestReplacementDoesNotLiftFence(t *testing.T) {
 		old.Rename("h4")
 		o.NewHost("new", atlastest.Capacity(4096)).Rename("h1")
 		o.start()
-		o.rejoin("h1")
+		o.Rejoin("h1")
 		o.create("web", inCeph, pinned("h1"))
 		if len(o.Blocked()) != 1 {
 			t.Fatal("another machine of the same name has lifted the fence")
 		}
-		o.rejoin("h4")
+		o.Rejoin("h4")
 		o.recovers()
 	})
 }

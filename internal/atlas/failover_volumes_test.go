@@ -57,7 +57,7 @@ func (o *outage) returnsWithoutVolumes(host string) {
 	o.Host(host).SetPower(atlastest.On)
 	o.Host(host).SetDown(false)
 	if atlastest.Get(o.Region, atlas.Hosts, host) == nil {
-		o.rejoin(host)
+		o.Rejoin(host)
 	}
 	<-time.After(30 * time.Second)
 	if copies := o.Host(host).Volumes(); len(copies) > 0 && len(o.Blocked()) == 0 {
@@ -193,7 +193,7 @@ func TestHostIsLostWhileVolumeChangesPool(t *testing.T) {
 							}
 							o.repair("h1")
 							if loss == "removed" {
-								o.rejoin("h1")
+								o.Rejoin("h1")
 							}
 							o.volumeSettles(target, "")
 							return

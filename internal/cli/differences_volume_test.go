@@ -1,29 +1,14 @@
 package cli
 
 import (
-	"errors"
 	"strings"
 	"testing"
 	"time"
 
-	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
-	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
-
-// rejoin stores a host that was removed.
-func rejoin(r *atlastest.Region, name string) {
-	host := &atlas.Host{Metadata: store.Metadata{Name: name}}
-	host.Status.Registration = r.Host(name).Registration
-	host.Status.RegisteredAt = time.Now()
-	atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, "Joining", "")
-	r.Update(func(tx store.Tx) error {
-		return errors.Join(atlas.RequireFenceCheck(tx, &host.Status), atlas.Hosts.Create(tx, host), atlas.SaveHost(tx, host))
-	})
-}
 
 func TestEnforceDeletesUnknownVMWithItsVolume(t *testing.T) {
 	// A shared volume that is kept has passed to h2, which makes the one on h1 a second copy.
@@ -41,7 +26,7 @@ func TestEnforceDeletesUnknownVMWithItsVolume(t *testing.T) {
 				}
 				<-time.After(time.Minute)
 				host.SetPower(atlastest.On)
-				rejoin(r, "h1")
+				r.Rejoin("h1")
 				names := wait.Within(t, 2*time.Minute, "the VM and the volume differ", func() ([]string, bool) {
 					names := strings.Fields(s.okLine("get differences -o name"))
 					return names, len(names) == 2

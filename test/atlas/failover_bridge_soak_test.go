@@ -56,8 +56,7 @@ func TestFailoverOfBridgedNIC(t *testing.T) {
 	staleBoot := s.bootIDAt(address)
 
 	s.stopMetald(lost)
-	reloadFirewall := func() { s.ip("netns exec %s nft flush ruleset", s.namespace(lost)) }
-	reloadFirewall()
+	s.nftOn(lost, "flush ruleset")
 	s.partition(lost, s.cephAddress)
 	wait.Within(t, 3*time.Minute, "the VM runs on another host than "+lost, func() (atlasv1.VirtualMachineStatus, bool) {
 		vm := s.vm("nas")
@@ -68,7 +67,7 @@ func TestFailoverOfBridgedNIC(t *testing.T) {
 	}
 	// Both copies have the same MAC address, so only silence proves that the stale one does not answer.
 	s.freehold("stop vm nas --wait")
-	reloadFirewall()
+	s.nftOn(lost, "flush ruleset")
 	if len(s.arpOwners(address)) > 0 {
 		t.Error("the stale guest still answers ARP requests after a firewall reload")
 	}

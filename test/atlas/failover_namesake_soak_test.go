@@ -33,10 +33,7 @@ func (s site) addMachine() (metald func(args ...string) *exec.Cmd) {
 	s.ip("-n %s route add default via %s", namespace, s.serverAddress)
 	return func(args ...string) *exec.Cmd {
 		settings := []string{"--base-dir", s.baseDir("h4"), "--name-prefix", prefix, "--vm-uid-base", "204000", "--allow-emulation"}
-		inner := s.command("metald", slices.Concat(args, settings)...)
-		cmd := exec.Command("nsenter", slices.Concat([]string{"--net=/run/netns/" + namespace, inner.Path}, inner.Args[1:])...)
-		cmd.Env = inner.Env
-		return cmd
+		return s.metaldIn(namespace, slices.Concat(args, settings)...)
 	}
 }
 

@@ -7,7 +7,6 @@ package atlas
 import (
 	"fmt"
 	"net/http"
-	"os/exec"
 	"regexp"
 	"slices"
 	"strings"
@@ -18,7 +17,6 @@ import (
 	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/kernel/ceph/cluster"
-	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -43,19 +41,16 @@ func (s site) addPool(name string) {
 // of what they send, until the host loses power.
 func (s site) stallTwoCopies(host string, start func()) {
 	s.Helper()
-	nft := func(script string) string {
-		return proctest.Run(s, exec.Command("nsenter", "--net=/run/netns/"+s.namespace(host), "nft", script))
-	}
-	nft(fmt.Sprintf("table inet stall { set ports { type inet_service; flags dynamic; }; "+
+	s.nftOn(host, fmt.Sprintf("table inet stall { set ports { type inet_service; flags dynamic; }; "+
 		"chain find { type filter hook output priority 0; ip daddr %[1]s ct original bytes > 2000000 add @ports { tcp sport }; }; "+
 		"chain cut { type filter hook output priority 1; ip daddr %[1]s tcp sport @ports drop; }; }", s.cephAddress))
 	start()
 	twoPorts := regexp.MustCompile(`elements = \{ \d+, \d+`)
 	wait.Until(s, "two copies stall", func() (string, bool) {
-		ports := nft("list set inet stall ports")
+		ports := s.nftOn(host, "list set inet stall ports")
 		return ports, twoPorts.MatchString(ports)
 	})
-	nft("flush chain inet stall find")
+	s.nftOn(host, "flush chain inet stall find")
 }
 
 // hasImage reports whether a volume has an image with the given prefix in a RADOS pool.

@@ -46,12 +46,24 @@ func (s sandbox) awaitMetaldExit(host string) {
 	})
 }
 
+// nftOn runs an nftables script on a host, and returns its output.
+func (s sandbox) nftOn(host, script string) string {
+	s.Helper()
+	return proctest.Run(s, exec.Command("nsenter", "--net=/run/netns/"+s.namespace(host), "nft", script))
+}
+
+// metaldIn prepares a command of metald in a network namespace.
+func (s sandbox) metaldIn(namespace string, args ...string) *exec.Cmd {
+	metald := s.command("metald", args...)
+	cmd := exec.Command("nsenter", append([]string{"--net=/run/netns/" + namespace, metald.Path}, metald.Args[1:]...)...)
+	cmd.Env = metald.Env
+	return cmd
+}
+
 // serveH2 runs the metald of h2 without the sandbox, which would make it join.
 func (s sandbox) serveH2() *proctest.Process {
 	s.Helper()
-	metald := s.command("metald", "serve", "--base-dir", s.baseDir("h2"), "--name-prefix", s.prefix("h2"), "--vm-uid-base", "202000", "--allow-emulation")
-	cmd := exec.Command("nsenter", append([]string{"--net=/run/netns/" + s.namespace("h2"), metald.Path}, metald.Args[1:]...)...)
-	cmd.Env = metald.Env
+	cmd := s.metaldIn(s.namespace("h2"), "serve", "--base-dir", s.baseDir("h2"), "--name-prefix", s.prefix("h2"), "--vm-uid-base", "202000", "--allow-emulation")
 	p := s.owner.Start(s, cmd)
 	p.ReadyLine()
 	return p

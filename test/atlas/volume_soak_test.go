@@ -6,13 +6,11 @@ package atlas
 
 import (
 	"net/http"
-	"os/exec"
 	"strings"
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
-	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 	"freehold.dev/freehold/internal/testkit/workload"
 )
@@ -28,18 +26,15 @@ func (s sandbox) awaitVolume(name string, state atlasv1.VolumeState, vm string) 
 
 // stallTransfers drops what a host sends to the other after the first bytes, until resume is called.
 func (s sandbox) stallTransfers(host string) (awaitStall, resume func()) {
-	nft := func(script string) string {
-		return proctest.Run(s, exec.Command("nsenter", "--net=/run/netns/"+s.namespace(host), "nft", script))
-	}
-	nft("add table inet stall; add chain inet stall out { type filter hook output priority -300; }; " +
+	s.nftOn(host, "add table inet stall; add chain inet stall out { type filter hook output priority -300; }; "+
 		"add rule inet stall out tcp sport 9002 quota over 256 kbytes counter drop")
 	awaitStall = func() {
 		wait.Until(s, "a transfer stalls", func() (string, bool) {
-			rules := nft("list table inet stall")
+			rules := s.nftOn(host, "list table inet stall")
 			return rules, !strings.Contains(rules, "packets 0 ")
 		})
 	}
-	return awaitStall, func() { nft("delete table inet stall") }
+	return awaitStall, func() { s.nftOn(host, "delete table inet stall") }
 }
 
 func TestVolumesSurviveKills(t *testing.T) {

@@ -116,6 +116,21 @@ func (r *Region) AddHost(name string, capacity atlasv1.Allocation, edits ...func
 	return h
 }
 
+// Rejoin stores a simulated host that was removed, as a join does.
+func (r *Region) Rejoin(name string) {
+	r.t.Helper()
+	host := &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
+	host.Status.Registration = r.Host(name).Registration
+	host.Status.RegisteredAt = time.Now().Add(2 * time.Second)
+	atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, "Joining", "")
+	r.Update(func(tx store.Tx) error {
+		if err := errors.Join(atlas.RequireFenceCheck(tx, &host.Status), atlas.Hosts.Create(tx, host)); err != nil {
+			return err
+		}
+		return atlas.SaveHost(tx, host)
+	})
+}
+
 // Host returns the simulated host with the given name, or nil.
 func (r *Region) Host(name string) *Host {
 	r.mu.Lock()
