@@ -19,8 +19,8 @@ func TestParseExport(t *testing.T) {
 	}
 	for data, want := range map[string]string{
 		`{"uid":"a"}`:             "migration format 1",
-		`{"version":5,"spec":[]}`: "migration format 5",
-		`{"version":4,"gpus":1}`:  `unknown field "gpus"`,
+		`{"version":6,"spec":[]}`: "migration format 6",
+		`{"version":5,"gpus":1}`:  `unknown field "gpus"`,
 		`{`:                       "cannot read",
 	} {
 		if _, err := vm.ParseExport([]byte(data)); !errors.Is(err, vm.ErrConflict) || !strings.Contains(err.Error(), want) {

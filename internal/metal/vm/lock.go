@@ -172,7 +172,7 @@ func SetPoweredOff(tx store.Tx, id string) error {
 
 // ExportVersion is the version of [Export]. Increment it with any change that another version of
 // metald could misread.
-const ExportVersion = 4
+const ExportVersion = 5
 
 // Export is the part of a VM's record that moves to another host.
 type Export struct {
