@@ -155,6 +155,15 @@ func checkUplink(host *namespace, uplink string) []Finding {
 	case len(info.uplinks) == 0:
 		up = Finding{"uplink", Warn, "no default route, so VMs can reach only the mesh: set uplink in the configuration"}
 	}
+	for _, name := range info.uplinks {
+		link, exists := v.links[name]
+		if !exists {
+			continue
+		}
+		if err := v.checkRoomForFilters(link); err != nil {
+			up = Finding{"uplink", Warn, fmt.Sprintf("VMs that boot from Ceph cannot have a public address: %v", err)}
+		}
+	}
 	ipv6 := finding("IPv6", "NAT through the uplink", nil)
 	if _, err := os.Stat(filepath.Join(sysctlDir, "ipv6")); err != nil {
 		ipv6 = finding("IPv6", "", errors.New("disabled in the kernel but required by VMs"))

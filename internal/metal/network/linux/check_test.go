@@ -104,3 +104,18 @@ func TestCheckFirewall(t *testing.T) {
 		})
 	}
 }
+
+func TestCheckWarnsAboutTheUplinksFilters(t *testing.T) {
+	for want, setup := range map[string]string{
+		"ingress qdisc": "tc qdisc add dev eth0 ingress",
+		"priority 1":    "tc qdisc add dev eth0 clsact; tc filter add dev eth0 egress prio 1 protocol all u32 match u32 0 0 classid 1:1",
+	} {
+		t.Run(want, func(t *testing.T) {
+			m := newTestHost(t)
+			m.host.run(t, setup)
+			if got := checkUplink(m.host, "eth0")[0]; got.Verdict != Warn || !strings.Contains(got.Detail, want) {
+				t.Errorf("got %+v, want a warning about %s", got, want)
+			}
+		})
+	}
+}

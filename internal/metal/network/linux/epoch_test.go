@@ -170,7 +170,7 @@ func TestEpochFiltersShareTheUplink(t *testing.T) {
 	stale.attach(inEpoch(2, 0))
 
 	stale.host.run(t, `tc qdisc del dev eth0 ingress; tc qdisc add dev eth0 clsact
-		tc filter add dev eth0 ingress prio 1 protocol ip u32 match ip dport 9 0xffff classid 1:1`)
+		tc filter add dev eth0 ingress prio 2 protocol all u32 match u32 0 0 classid 1:1`)
 	want := stale.host.run(t, "tc filter show dev eth0 ingress")
 	stale.attach(inEpoch(1, 1))
 	next.attach(inEpoch(1, 2))

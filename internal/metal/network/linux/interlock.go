@@ -39,6 +39,9 @@ const (
 // running VMs are replaced.
 const filterName = "freehold-2"
 
+// filterPriority is the first, because an earlier filter could accept a packet before ours see it.
+const filterPriority = 1
+
 // filterID distinguishes the filters of a link. One with another name and the same handle is outdated.
 type filterID struct {
 	name   string
@@ -96,7 +99,6 @@ func (t tcFilters) ensureFilters(v *view, link netlink.Link) error {
 
 // ensureFiltersAs is like ensureFilters, but lets the filters coexist with those of another ID.
 func (t tcFilters) ensureFiltersAs(id filterID, v *view, link netlink.Link) error {
-	const maxPriority = 16
 	index := link.Attrs().Index
 	name := link.Attrs().Name
 	for parent, program := range t {
@@ -110,19 +112,17 @@ func (t tcFilters) ensureFiltersAs(id filterID, v *view, link netlink.Link) erro
 		}) {
 			continue
 		}
-		if err := v.ensureClsact(link); err != nil {
+		if err := v.checkRoomForFilters(link); err != nil {
 			return err
 		}
-		// The kernel refuses a priority at which the operator has a filter of another kind or protocol.
-		for priority := uint16(1); priority <= maxPriority; priority++ {
-			err = v.FilterReplace(&netlink.BpfFilter{
-				FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: parent, Handle: id.handle, Priority: priority, Protocol: unix.ETH_P_ALL},
-				Fd:          program.FD(), Name: id.name, DirectAction: true,
-			})
-			if !errors.Is(err, unix.EINVAL) {
-				break
-			}
+		clsact := netlink.QdiscAttrs{LinkIndex: index, Parent: netlink.HANDLE_CLSACT, Handle: netlink.MakeHandle(0xffff, 0)}
+		if err := v.QdiscAdd(&netlink.Clsact{QdiscAttrs: clsact}); err != nil && !errors.Is(err, unix.EEXIST) {
+			return fmt.Errorf("add clsact qdisc to %s: %w", name, err)
 		}
+		err = v.FilterReplace(&netlink.BpfFilter{
+			FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: parent, Handle: id.handle, Priority: filterPriority, Protocol: unix.ETH_P_ALL},
+			Fd:          program.FD(), Name: id.name, DirectAction: true,
+		})
 		if err != nil {
 			return fmt.Errorf("add BPF filter to %s: %w", name, err)
 		}
@@ -130,24 +130,29 @@ func (t tcFilters) ensureFiltersAs(id filterID, v *view, link netlink.Link) erro
 	return nil
 }
 
-// ensureClsact adds the qdisc that holds a link's filters.
-func (v *view) ensureClsact(link netlink.Link) error {
+// checkRoomForFilters returns an error if the operator's tc configuration of a link keeps our filters from running first.
+func (v *view) checkRoomForFilters(link netlink.Link) error {
 	name := link.Attrs().Name
-	attrs := netlink.QdiscAttrs{LinkIndex: link.Attrs().Index, Parent: netlink.HANDLE_CLSACT, Handle: netlink.MakeHandle(0xffff, 0)}
-	err := v.QdiscAdd(&netlink.Clsact{QdiscAttrs: attrs})
-	if err == nil {
-		return nil
-	}
-	if !errors.Is(err, unix.EEXIST) {
-		return fmt.Errorf("add clsact qdisc to %s: %w", name, err)
-	}
 	qdiscs, err := v.QdiscList(link)
 	if err != nil {
 		return fmt.Errorf("list qdiscs of %s: %w", name, err)
 	}
 	// An ingress qdisc would accept an egress filter, but run it on ingress.
 	if slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "ingress" }) {
-		return fmt.Errorf("add clsact qdisc to %s: it has an ingress qdisc; replace that with clsact, which takes the same filters", name)
+		return fmt.Errorf("%s has an ingress qdisc; replace that with clsact, which takes the same filters", name)
+	}
+	for _, parent := range []uint32{netlink.HANDLE_MIN_INGRESS, netlink.HANDLE_MIN_EGRESS} {
+		filters, err := v.FilterList(link, parent)
+		if err != nil {
+			return fmt.Errorf("list tc filters of %s: %w", name, err)
+		}
+		for _, f := range filters {
+			// The filters of one priority must have the same type and protocol. The last one added runs first.
+			canShare := f.Type() == "bpf" && f.Attrs().Protocol == unix.ETH_P_ALL
+			if f.Attrs().Priority == filterPriority && !canShare {
+				return fmt.Errorf("%s has a %s filter with priority %d; give that a higher number", name, f.Type(), filterPriority)
+			}
+		}
 	}
 	return nil
 }
