@@ -50,9 +50,7 @@ func TestNetwork(t *testing.T) {
 			})
 		}
 
-		changed := kind.Render(atlastest.Get(r, atlas.Networks, "lan"))
-		changed.Spec.VLAN = 0
-		_, err := kind.Update(t.Context(), r.Store, lan, &changed)
+		err := atlastest.TryUpdate(r, kind, lan, func(n *atlasv1.Network) { n.Spec.VLAN = 0 })
 		expect(err, "cannot be changed")
 		r.AddVM("pc", "", func(vm *atlas.VM) {
 			vm.Status.ReleasingNICs = []atlasv1.NICStatus{{Network: "lan", MAC: "02:00:00:00:00:01"}}
