@@ -161,7 +161,7 @@ func (r *run) relocate(ctx context.Context, v verdict) error {
 		}
 		return r.placeElsewhere(tx, vm, failed...)
 	})
-	if _, ok := errors.AsType[*placement.NoFitError](err); ok {
+	if isNoFit(err) {
 		return nil // the host keeps trying
 	}
 	return err

@@ -102,7 +102,7 @@ func Permit(path, migration string) error {
 
 // Revoke undoes Permit. Once it returns, no write of a Saver can replace one that starts later.
 func Revoke(path string) error {
-	if err := os.Remove(permitPath(path)); err != nil && !errors.Is(err, os.ErrNotExist) {
+	if err := fsutil.Remove(permitPath(path)); err != nil {
 		return fmt.Errorf("revoke the permit to save the UEFI variables: %w", err)
 	}
 	return nil

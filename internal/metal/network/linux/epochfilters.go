@@ -61,16 +61,14 @@ func (f *epochFilters) adopt(v *view) error {
 
 // installedOn returns the epoch filters of a link.
 func (f *epochFilters) installedOn(v *view, link netlink.Link) (installed []*netlink.BpfFilter, _ error) {
-	for _, parent := range []uint32{netlink.HANDLE_MIN_INGRESS, netlink.HANDLE_MIN_EGRESS} {
-		filters, err := v.FilterList(link, parent)
-		if err != nil {
-			return nil, fmt.Errorf("list tc filters of %s: %w", link.Attrs().Name, err)
-		}
-		for _, filter := range filters {
-			b, ok := filter.(*netlink.BpfFilter)
-			if ok && strings.HasPrefix(b.Name, f.epochFilterPrefix()) {
-				installed = append(installed, b)
-			}
+	filters, err := v.listFilters(link)
+	if err != nil {
+		return nil, err
+	}
+	for _, filter := range filters {
+		b, ok := filter.(*netlink.BpfFilter)
+		if ok && strings.HasPrefix(b.Name, f.epochFilterPrefix()) {
+			installed = append(installed, b)
 		}
 	}
 	return installed, nil

@@ -141,20 +141,30 @@ func (v *view) checkRoomForFilters(link netlink.Link) error {
 	if slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "ingress" }) {
 		return fmt.Errorf("%s has an ingress qdisc; replace that with clsact, which takes the same filters", name)
 	}
-	for _, parent := range []uint32{netlink.HANDLE_MIN_INGRESS, netlink.HANDLE_MIN_EGRESS} {
-		filters, err := v.FilterList(link, parent)
-		if err != nil {
-			return fmt.Errorf("list tc filters of %s: %w", name, err)
-		}
-		for _, f := range filters {
-			// The filters of one priority must have the same type and protocol. The last one added runs first.
-			canShare := f.Type() == "bpf" && f.Attrs().Protocol == unix.ETH_P_ALL
-			if f.Attrs().Priority == filterPriority && !canShare {
-				return fmt.Errorf("%s has a %s filter with priority %d; give that a higher number", name, f.Type(), filterPriority)
-			}
+	filters, err := v.listFilters(link)
+	if err != nil {
+		return err
+	}
+	for _, f := range filters {
+		// The filters of one priority must have the same type and protocol. The last one added runs first.
+		canShare := f.Type() == "bpf" && f.Attrs().Protocol == unix.ETH_P_ALL
+		if f.Attrs().Priority == filterPriority && !canShare {
+			return fmt.Errorf("%s has a %s filter with priority %d; give that a higher number", name, f.Type(), filterPriority)
 		}
 	}
 	return nil
+}
+
+// listFilters returns the ingress and egress tc filters of a link.
+func (v *view) listFilters(link netlink.Link) (all []netlink.Filter, _ error) {
+	for _, parent := range []uint32{netlink.HANDLE_MIN_INGRESS, netlink.HANDLE_MIN_EGRESS} {
+		filters, err := v.FilterList(link, parent)
+		if err != nil {
+			return nil, fmt.Errorf("list tc filters of %s: %w", link.Attrs().Name, err)
+		}
+		all = append(all, filters...)
+	}
+	return all, nil
 }
 
 // blackholeRule returns the routing rule that discards packets with the mark. Its protocol is
