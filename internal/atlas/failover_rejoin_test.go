@@ -122,8 +122,8 @@ func TestHostJoinsFromAddressOfFencedHost(t *testing.T) {
 	})
 }
 
-// replaceBeforeFence freezes and removes h1 while Ceph is down, and has another machine join with its name. That is down at first.
-// A join admits it because it has taken over the address of h1, but it reaches Ceph from another one.
+// replaceBeforeFence freezes and removes h1 while Ceph is down, and has a replacement join under its name. The
+// replacement is down at first. It may join because it has the registered address of h1, but it reaches Ceph from another.
 func (o *outage) replaceBeforeFence() (old, replacement *atlastest.Host) {
 	old = o.Host("h1")
 	o.freeze("h1")

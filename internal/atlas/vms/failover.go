@@ -54,7 +54,8 @@ func withFailover(vm *atlas.VM, v verdict, loss string) verdict {
 	}
 	v.stalled = false
 	v.message = fmt.Sprintf("host %s %s, and the VM is waiting to fail over", vm.Status.Host, loss)
-	switch c := meta.FindCondition(vm.Status.Conditions, atlasv1.ConditionFailedOver); {
+	c := meta.FindCondition(vm.Status.Conditions, atlasv1.ConditionFailedOver)
+	switch {
 	case c == nil:
 	case c.Reason == atlasv1.ReasonUnusableRecord:
 		v.message = fmt.Sprintf("host %s %s, and the VM cannot fail over: %s", vm.Status.Host, loss, c.Message)

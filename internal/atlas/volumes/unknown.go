@@ -278,8 +278,8 @@ func (u *unknownVolume) describeUnknown(r store.Reader, f *meta.Finding, v *atla
 	return nil
 }
 
-// deletion returns the outcome of deleting the copy. An unknown VM that holds it makes no difference, so that the two can
-// be deleted together: a finding that changed with the VM's deletion would discard the resolution.
+// deletion returns the outcome of deleting the copy. It ignores an unknown VM that holds the copy, so that the two can be
+// deleted together. Otherwise, deleting the VM would change the finding, which would discard the resolution.
 func (u *unknownVolume) deletion() meta.Outcome {
 	if u.holderIsKnown {
 		return meta.Outcome{Refusal: u.errHeld().Error()}

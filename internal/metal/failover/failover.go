@@ -321,7 +321,8 @@ func (m *Manager) Discard(ctx context.Context, id string) (r *vm.Record, _ error
 }
 
 // Release starts to remove a VM that has no process, so that another host can recover it. It returns vm.ErrNotFound once
-// the VM is gone, vm.ErrConflict or vm.ErrStorageUnavailable.
+// the VM is gone, vm.ErrConflict if the VM cannot leave or its saved record is unusable, and vm.ErrStorageUnavailable if
+// that record cannot be read.
 func (m *Manager) Release(ctx context.Context, id string) (*vm.Record, error) {
 	r, err := vm.Load(ctx, m.Store, id)
 	if err != nil {

@@ -83,7 +83,8 @@ func TestSaverFollowsTheFile(t *testing.T) {
 		r.write("one")
 		r.expect("", "", "without a permit")
 		pathtest.Must(t, uefivars.Permit(r.path, ""))
-		if puts := r.expect("one", "", "with a permit"); r.expect("one", "", "later") != puts {
+		puts := r.expect("one", "", "with a permit")
+		if r.expect("one", "", "later") != puts {
 			t.Error("unchanged variables are saved again")
 		}
 		r.onChoose(func() error { return errors.New("the pool is down") })

@@ -39,7 +39,7 @@ const (
 // running VMs are replaced.
 const filterName = "freehold-2"
 
-// filterPriority is the first, because an earlier filter could accept a packet before ours see it.
+// filterPriority makes our filters run first; otherwise another filter could accept a packet before they see it.
 const filterPriority = 1
 
 // filterID distinguishes the filters of a link. One with another name and the same handle is outdated.
