@@ -42,15 +42,21 @@ func (r *region) startCeph(o cluster.Options) *cephCluster {
 // grant gives a host a new key for a namespace, as the server would.
 func (c *cephCluster) grant(h *host, namespace string) {
 	h.t.Helper()
+	pathtest.Must(h.t, h.atlas().PutStorageKey(h.t.Context(), cephPool, namespace, c.newKey(h.t, h.address, namespace)))
+}
+
+// newKey creates a namespace, and a user who can use it from one address.
+func (c *cephCluster) newKey(t testing.TB, from netip.Addr, namespace string) metalv1.StorageKeySpec {
+	t.Helper()
 	c.users++
 	admin := c.Client()
 	key := metalv1.StorageKeySpec{Monitors: admin.Monitors, Pool: admin.Pool, User: fmt.Sprint("host.", c.users)}
-	pathtest.Must(h.t, c.region.outside.in(func() (err error) {
-		access := ceph.Access{Namespace: namespace, ReadPrefix: metalv1.ImageNamespacePrefix, From: h.address}
-		key.Secret, err = admin.EnsureUser(h.t.Context(), key.User, access)
-		return errors.Join(err, admin.EnsureNamespace(h.t.Context(), namespace))
+	pathtest.Must(t, c.region.outside.in(func() (err error) {
+		access := ceph.Access{Namespace: namespace, ReadPrefix: metalv1.ImageNamespacePrefix, From: from}
+		key.Secret, err = admin.EnsureUser(t.Context(), key.User, access)
+		return errors.Join(err, admin.EnsureNamespace(t.Context(), namespace))
 	}))
-	pathtest.Must(h.t, h.atlas().PutStorageKey(h.t.Context(), cephPool, namespace, key))
+	return key
 }
 
 // BenchmarkSharedDisk compares the path from a VM's QEMU to Ceph with QEMU's own RBD driver. qemu-img stands in for

@@ -12,7 +12,7 @@ import (
 
 // TestFourCommandsUnderSystemd takes stock Debian from the packages to a shell in a VM, as an ordinary user.
 func TestFourCommandsUnderSystemd(t *testing.T) {
-	s := newSystemdHost(t, 3072, 16384)
+	s := newRegion(t).newSystemdHost(t, 3072, 16384)
 	user := func(command string) string {
 		t.Helper()
 		out := s.run("runuser -l debian -c '" + command + "'")

@@ -15,7 +15,7 @@ import (
 // TestPackagesUnderSystemd installs all packages on one machine as the how-to guides describe, uses
 // them, upgrades them, reboots, restores a backup and removes them.
 func TestPackagesUnderSystemd(t *testing.T) {
-	s := newSystemdHost(t, 1536, 4096)
+	s := newRegion(t).newSystemdHost(t, 1536, 4096)
 	eventually := func(what, script string) (out string) {
 		t.Helper()
 		s.until(what, func() (err error) {

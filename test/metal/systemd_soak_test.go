@@ -46,8 +46,7 @@ type systemdHost struct {
 	timeout time.Duration
 }
 
-func newSystemdHost(t *testing.T, memoryMiB int, diskMiB int64) *systemdHost {
-	r := newRegion(t)
+func (r *region) newSystemdHost(t *testing.T, memoryMiB int, diskMiB int64) *systemdHost {
 	s := &systemdHost{t: t, outer: r.newHost(), timeout: nestedTimeout}
 	_, private, err := ed25519.GenerateKey(nil)
 	if err == nil {
@@ -261,7 +260,7 @@ func (s *systemdHost) failures() string {
 }
 
 func TestHostUnderSystemd(t *testing.T) {
-	s := newSystemdHost(t, 1536, 4096)
+	s := newRegion(t).newSystemdHost(t, 1536, 4096)
 	s.startMetald()
 	spec := s.outer.spec("")
 	spec.CPUMillicores, spec.Image.Cmdline = 900, "quiet"

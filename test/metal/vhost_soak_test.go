@@ -34,7 +34,7 @@ func TestVhost(t *testing.T) {
 	for _, name := range []string{"SHA256SUMS", "vmlinuz", "initrd", "rootfs.qcow2"} {
 		files = append(files, filepath.Join(proctest.Tool(t, "guest"), name))
 	}
-	s := newSystemdHost(t, 1536, 4096)
+	s := newRegion(t).newSystemdHost(t, 1536, 4096)
 	s.upload("/opt", files...)
 	s.timeout = 3 * nestedTimeout
 	t.Log(s.run("chmod +x /opt/*; FREEHOLD_BIN=/opt FREEHOLD_GUEST=/opt " + nested + "=1 /opt/test -test.v -test.run '^TestVhost$'"))

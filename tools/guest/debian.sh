@@ -7,7 +7,7 @@ out=$1
 
 packages=systemd-sysv,udev,dbus,cloud-init,cloud-guest-utils,netplan.io,systemd-resolved,openssh-server
 packages=$packages,qemu-guest-agent,linux-image-cloud-amd64,e2fsprogs,fdisk,iproute2,sudo,curl,zstd
-packages=$packages,qemu-system-x86,qemu-utils,nftables,procps,kmod # to act as a VM host
+packages=$packages,qemu-system-x86,qemu-utils,nftables,procps,kmod,ceph-common,qemu-block-extra # to act as a VM host
 # shellcheck disable=SC2016 # apt expands the field.
 mirror=${DEBIAN_MIRROR:-$(apt-get indextargets --format '$(REPO_URI)' 'Label: Debian' | sed -n 1p)}
 
