@@ -33,10 +33,20 @@ func (e *ConflictError) Fault() metalv1.Fault {
 	return metalv1.Fault{Code: metalv1.CodeConflict, Reason: metalv1.ReasonAddressInUse, Address: e.Address, Message: e.Error()}
 }
 
+// FilterError means that the operator's tc configuration of a link keeps the host's own filters from running first.
+type FilterError struct {
+	Link string
+	// Obstacle describes what the link has, and Remedy what to do about it.
+	Obstacle, Remedy string
+}
+
+func (e *FilterError) Error() string { return e.Link + " has " + e.Obstacle + "; " + e.Remedy }
+
 // IsAddressUnavailable reports whether err means that the host cannot claim an address for now.
 func IsAddressUnavailable(err error) bool {
 	_, taken := errors.AsType[*ConflictError](err)
-	return taken || errors.Is(err, ErrAddressInUse) || errors.Is(err, ErrUplinkDown)
+	_, cannotFilter := errors.AsType[*FilterError](err)
+	return taken || cannotFilter || errors.Is(err, ErrAddressInUse) || errors.Is(err, ErrUplinkDown)
 }
 
 // Reserved ranges, which cannot be used for mesh or public addresses.

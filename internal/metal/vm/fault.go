@@ -95,9 +95,12 @@ func RetriesDiskChange(r *Record, a Action) bool {
 func faultOf(action Action, err error) metalv1.Fault {
 	var rejected *RejectedError
 	var taken *network.ConflictError
+	var filter *network.FilterError
 	switch {
 	case errors.As(err, &taken):
 		return taken.Fault()
+	case errors.As(err, &filter):
+		return metalv1.Fault{Code: metalv1.CodeInternal, Message: "failed to " + action.String() + ": on the host, " + filter.Error()}
 	case errors.As(err, &rejected) && errors.Is(err, ErrInsufficientCapacity):
 		return metalv1.Fault{Code: metalv1.CodeInsufficientCapacity, Message: rejected.Message}
 	case errors.Is(err, ErrInsufficientCapacity):

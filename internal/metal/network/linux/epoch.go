@@ -240,6 +240,21 @@ func (s *shared) ensureRoutedFilters(veth netlink.Link) error {
 	return nil
 }
 
+// checkRoomOnUplinks returns a [*network.FilterError] if an uplink cannot take the epoch filters.
+func (s *shared) checkRoomOnUplinks() error {
+	s.mu.Lock()
+	defer s.mu.Unlock()
+	if err := s.refresh(); err != nil {
+		return err
+	}
+	for _, uplink := range s.inspectLAN().uplinks {
+		if err := s.view.checkRoomForFilters(uplink.Link); err != nil {
+			return err
+		}
+	}
+	return nil
+}
+
 // claimEntries returns what the BPF map should contain.
 func (s *shared) claimEntries() map[claimKey]claimValue {
 	e := &s.epochs

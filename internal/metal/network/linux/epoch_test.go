@@ -5,6 +5,7 @@ package linux
 import (
 	"errors"
 	"fmt"
+	"net/netip"
 	"strings"
 	"testing"
 
@@ -177,6 +178,22 @@ func TestEpochFiltersShareTheUplink(t *testing.T) {
 	pathtest.Must(t, stale.net.Remove(t.Context(), 1))
 	if got := stale.host.run(t, "tc filter show dev eth0 ingress; tc filter show dev eth0 egress"); got != want {
 		t.Errorf("the uplink's filters differ:\n%s", diff(want, got))
+	}
+}
+
+func TestAddressIsRefusedIfTheUplinkCannotTakeTheFilters(t *testing.T) {
+	h := newTestHost(t)
+	h.host.run(t, "tc qdisc add dev eth0 ingress")
+	private := inEpoch(1, 1)
+	private.Spec.PublicIPv4 = netip.Addr{}
+	h.attach(private)
+	want := h.host.run(t, "nft -s list ruleset")
+
+	if _, err := h.net.Ensure(t.Context(), inEpoch(1, 1)); !network.IsAddressUnavailable(err) {
+		t.Errorf("got %v, want the address to be unavailable", err)
+	}
+	if got := h.host.run(t, "nft -s list ruleset"); got != want {
+		t.Errorf("the refused address has changed the rules:\n%s", diff(want, got))
 	}
 }
 

@@ -10,6 +10,8 @@ import (
 	"github.com/vishvananda/netlink"
 	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
+
+	"freehold.dev/freehold/internal/metal/network"
 )
 
 // The interlock stops VM traffic whenever the host's table is missing, as it is after a firewall
@@ -130,7 +132,7 @@ func (t tcFilters) ensureFiltersAs(id filterID, v *view, link netlink.Link) erro
 	return nil
 }
 
-// checkRoomForFilters returns an error if the operator's tc configuration of a link keeps our filters from running first.
+// checkRoomForFilters returns a [*network.FilterError] if our filters could not run first on a link.
 func (v *view) checkRoomForFilters(link netlink.Link) error {
 	name := link.Attrs().Name
 	qdiscs, err := v.QdiscList(link)
@@ -139,7 +141,7 @@ func (v *view) checkRoomForFilters(link netlink.Link) error {
 	}
 	// An ingress qdisc would accept an egress filter, but run it on ingress.
 	if slices.ContainsFunc(qdiscs, func(q netlink.Qdisc) bool { return q.Type() == "ingress" }) {
-		return fmt.Errorf("%s has an ingress qdisc; replace that with clsact, which takes the same filters", name)
+		return &network.FilterError{Link: name, Obstacle: "an ingress qdisc", Remedy: "replace that with clsact, which takes the same filters"}
 	}
 	filters, err := v.listFilters(link)
 	if err != nil {
@@ -149,7 +151,8 @@ func (v *view) checkRoomForFilters(link netlink.Link) error {
 		// The filters of one priority must have the same type and protocol. The last one added runs first.
 		canShare := f.Type() == "bpf" && f.Attrs().Protocol == unix.ETH_P_ALL
 		if f.Attrs().Priority == filterPriority && !canShare {
-			return fmt.Errorf("%s has a %s filter with priority %d; give that a higher number", name, f.Type(), filterPriority)
+			obstacle := fmt.Sprintf("a %s filter with priority %d", f.Type(), filterPriority)
+			return &network.FilterError{Link: name, Obstacle: obstacle, Remedy: "give that a higher number"}
 		}
 	}
 	return nil

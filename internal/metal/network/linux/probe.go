@@ -47,6 +47,12 @@ func (n *Network) checkUnclaimed(ctx context.Context, want network.Attachment) e
 	if !want.Probe || !a.IsValid() || n.Isolated(want.Slot) {
 		return nil
 	}
+	// Check before anything changes, so that a running guest keeps its former address.
+	if want.Epoch > 0 {
+		if err := n.shared.checkRoomOnUplinks(); err != nil {
+			return err
+		}
+	}
 	return n.probeAddress(ctx, a, newEpochTag(want.ID, want.Epoch))
 }
 
