@@ -304,6 +304,11 @@ func TestHostUnderSystemd(t *testing.T) {
 		t.Errorf("the guest rebooted with metald: boot ID %s, was %s", now, boot)
 	}
 
+	t.Log("restart of the VM's unit")
+	if out, err := s.try("systemctl restart 'freehold-1-*'"); err == nil || !strings.Contains(out, "refused") {
+		t.Errorf("systemd did not refuse: %s, %v", out, err)
+	}
+
 	t.Log("host reboot")
 	s.reboot()
 	if now := s.waitGuest(); now == boot {

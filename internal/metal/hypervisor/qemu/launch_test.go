@@ -99,10 +99,10 @@ func TestInterruptedLaunch(t *testing.T) {
 	for round := range 12 {
 		daemon := launcherProcess(t, r, m)
 		// Each file marks a stage of the launch.
-		marks := []string{"vms/a/lock", "vms/a/launch.json", "vms/a/qemu.log", "run/1/qmp.sock"}
-		wait.NoError(t, "the launch reaches its mark", func() error {
-			_, err := os.Lstat(filepath.Join(r.Config.BaseDir, marks[round%len(marks)]))
-			return err
+		marks := []string{"vms/a/lock", "vms/a/launch.json*", "vms/a/qemu.log", "run/1/qmp.sock"}
+		wait.Until(t, "the launch reaches its mark", func() ([]string, bool) {
+			files, _ := filepath.Glob(filepath.Join(r.Config.BaseDir, marks[round%len(marks)]))
+			return files, len(files) > 0
 		})
 		daemon.Kill()
 		if round%2 == 0 {

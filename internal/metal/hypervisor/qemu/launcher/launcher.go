@@ -39,7 +39,7 @@ const MaxQueues = 8
 const VhostDevice = "/dev/vhost-net"
 
 // Plan describes a launch. The launcher reads it after taking the VM lock, so a delayed launcher
-// runs the latest plan or, if that was revoked, nothing.
+// runs the latest plan or, if that was revoked, nothing. A plan runs at most once.
 type Plan struct {
 	// Argv is QEMU's path and arguments.
 	Argv []string `json:"argv"`
@@ -200,6 +200,11 @@ func launch(dir string) error {
 	}
 	if err != nil {
 		return fmt.Errorf("read launch plan: %w", err)
+	}
+	// The plan is outdated once the process has run: after a snapshot, it names a layer that must no longer change.
+	// Only metald may therefore start the next process, not a supervisor that repeats this command.
+	if err := claim.Suspend(); err != nil {
+		return err
 	}
 	var p Plan
 	if err := json.Unmarshal(data, &p); err != nil {

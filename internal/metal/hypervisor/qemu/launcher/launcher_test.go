@@ -71,6 +71,17 @@ func TestSuspendedPlanIsReusedWithoutWriting(t *testing.T) {
 	}
 }
 
+func TestPlanRunsOnce(t *testing.T) {
+	dir := newVMDir(t, plan("/bin/true"))
+	// Without root, the first launch fails after it has read the plan.
+	if out, _ := run(t, dir); strings.Contains(out, ErrRevoked.Error()) {
+		t.Fatalf("first launch: %s", out)
+	}
+	if out, err := run(t, dir); err == nil || !strings.Contains(out, ErrRevoked.Error()) {
+		t.Errorf("second launch = %v, %q; want %q", err, out, ErrRevoked)
+	}
+}
+
 func TestRevoke(t *testing.T) {
 	mark := filepath.Join(t.TempDir(), "mark")
 	dir := newVMDir(t, plan("/bin/touch", mark))

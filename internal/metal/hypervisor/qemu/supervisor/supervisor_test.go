@@ -213,10 +213,10 @@ func TestSystemdStart(t *testing.T) {
 			`[Description "Freehold virtual machine web-1"] [Type "exec"] ` +
 			`[ExecStart [["/usr/bin/metald", ["/usr/bin/metald", "vm-exec", "/$$base/vms/web-1"], false]]] ` +
 			`[ExecStop [["/usr/bin/stop", ["/usr/bin/stop", "/$$base"], false]]] [TimeoutStopUSec @t 60000000] ` +
-			`[Before ["metald.service"]] [After ["network.target", "remote-fs.target"]] [Slice "freehold.slice"] ` +
+			`[Before ["metald.service"]] [After ["network.target", "remote-fs.target", "ceph.target"]] [Slice "freehold.slice"] ` +
 			`[Environment ["PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin", "LANG=C"]] [StandardInput "null"] ` +
 			`[StandardOutputFileToAppend "/base/vms/web-1/qemu.log"] [StandardErrorFileToAppend "/base/vms/web-1/qemu.log"] ` +
-			`[KillMode "process"] [Restart "no"] [CollectMode "inactive-or-failed"] ` +
+			`[KillMode "process"] [Restart "no"] [RefuseManualStop true] [CollectMode "inactive-or-failed"] ` +
 			`[CPUQuotaPerSecUSec @t 1500000] [CPUWeight @t 150] [MemoryMax @t 1073741824] [LimitCORE @t 0]] []]`,
 		`/org/freedesktop/systemd1/unit/freehold_2d3_2d0a1b_2eservice Get [org.freedesktop.systemd1.Service MainPID]`,
 	}

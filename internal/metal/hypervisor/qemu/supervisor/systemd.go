@@ -106,9 +106,9 @@ func properties(service Service, caller string) []dbus.Property {
 		execProperty("ExecStop", service.Stop),
 		set("TimeoutStopUSec", uint64(service.StopTimeout.Microseconds())),
 		// systemd stops units in the reverse of their start order. The service therefore stops after the
-		// caller, but before the network and remote file systems do.
+		// caller, but before the network, remote file systems and this machine's Ceph daemons do.
 		dbus.PropBefore(caller),
-		dbus.PropAfter("network.target", "remote-fs.target"),
+		dbus.PropAfter("network.target", "remote-fs.target", "ceph.target"),
 		dbus.PropSlice(Slice),
 		set("Environment", environment),
 		set("StandardInput", "null"),
@@ -117,6 +117,8 @@ func properties(service Service, caller string) []dbus.Property {
 		// Do not kill other processes that join the cgroup.
 		set("KillMode", "process"),
 		set("Restart", "no"),
+		// Otherwise needrestart would restart the service after each upgrade of a library. A shutdown still stops it.
+		set("RefuseManualStop", true),
 		set("CollectMode", "inactive-or-failed"),
 		set("CPUQuotaPerSecUSec", uint64(service.Limits.CPUMillicores)*1000),
 		set("CPUWeight", uint64(service.Limits.CPUWeight)),
