@@ -176,3 +176,23 @@ func TestDeleteVMOfRenumberedHostInFullPool(t *testing.T) {
 		o.recovers()
 	})
 }
+
+// The host gets no new key for a VM that was deleted while it was removed, so that disk stays open from the former address.
+func TestUnknownVMDoesNotKeepOtherDisksLocked(t *testing.T) {
+	withLockedDisks(t, func(_ *testing.T, o *outage) {
+		o.createOn("h1", "web", inCeph)
+		o.removeHost("h1")
+		o.Host("h1").Renumber(newAddress)
+		<-time.After(2 * time.Minute)
+		o.delete("web")
+		<-time.After(5 * time.Minute)
+		o.repair("h1")
+		o.Rejoin("h1")
+		o.eventually("db writes", func() []string {
+			if o.writes("db") {
+				return nil
+			}
+			return []string{fmt.Sprintf("db has the status %+v", o.vm("db").Status)}
+		})
+	})
+}

@@ -21,7 +21,9 @@ const CephKey = "AQCynTtrcyOjNRAAb+7uQrpVtHZRUQJoUNypuQ=="
 type CephFaults struct {
 	// Down makes all commands time out, and OSDsDown those that need more than the monitors.
 	Down, OSDsDown bool
-	Full           bool
+	// Full applies to all RADOS pools, and FullPool names a single one.
+	Full     bool
+	FullPool string
 	// ReadOnlyUsers removes the capabilities to create and delete users.
 	ReadOnlyUsers bool
 	// IgnoreBlocks makes the monitors accept an address for the blocklist without listing it.
@@ -29,6 +31,8 @@ type CephFaults struct {
 	// ClusterID replaces the cluster's ID.
 	ClusterID string
 }
+
+func (f CephFaults) isFull(pool string) bool { return f.Full || f.FullPool == pool }
 
 // cephCluster is the region's Ceph cluster, in which every pool exists. The region's mutex guards it.
 type cephCluster struct {
@@ -99,7 +103,7 @@ func (c *CephClient) run(ctx context.Context, kind commandKind, f func(*cephClus
 	faults := r.ceph.faults
 	r.mu.Unlock()
 	delay, failure := 200*time.Millisecond, error(nil)
-	if faults.Down || (faults.OSDsDown && kind >= readOSDs) || (faults.Full && kind == useNamespace) {
+	if faults.Down || (faults.OSDsDown && kind >= readOSDs) || (faults.isFull(c.client.Pool) && kind == useNamespace) {
 		delay, failure = ceph.Timeout, ceph.ErrUnavailable
 	} else if c.client.Key != CephKey || (faults.ReadOnlyUsers && kind == writeMonitors) {
 		failure = ceph.ErrDenied
@@ -130,7 +134,7 @@ func (c *CephClient) path(namespace string) string { return c.client.Pool + "/" 
 // State simulates [ceph.Client.State].
 func (c *CephClient) State(ctx context.Context) (state ceph.PoolState, err error) {
 	err = c.run(ctx, readMonitors, func(cluster *cephCluster) error {
-		state = ceph.PoolState{ClusterID: "cluster" + cluster.faults.ClusterID, Full: cluster.faults.Full, AllowsClones: true}
+		state = ceph.PoolState{ClusterID: "cluster" + cluster.faults.ClusterID, Full: cluster.faults.isFull(c.client.Pool), AllowsClones: true}
 		state.Blocked = cluster.blockedAddresses()
 		return nil
 	})

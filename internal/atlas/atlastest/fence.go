@@ -60,7 +60,7 @@ func (c *CephClient) Unblock(ctx context.Context, a netip.Addr) error {
 
 // Watchers simulates [ceph.Client.Watchers].
 func (c *CephClient) Watchers(ctx context.Context, namespace string) (addresses []netip.Addr, err error) {
-	err = c.run(ctx, readOSDs, func(cluster *cephCluster) error {
+	err = c.run(ctx, useNamespace, func(cluster *cephCluster) error {
 		for _, s := range cluster.watchers {
 			if s.path == c.path(namespace) {
 				addresses = append(addresses, s.address)
@@ -73,7 +73,7 @@ func (c *CephClient) Watchers(ctx context.Context, namespace string) (addresses 
 
 // Evict simulates [ceph.Client.Evict].
 func (c *CephClient) Evict(ctx context.Context, namespace string, addresses []netip.Addr) (others []netip.Addr, err error) {
-	err = c.run(ctx, readOSDs, func(cluster *cephCluster) error {
+	err = c.run(ctx, useNamespace, func(cluster *cephCluster) error {
 		disk := cluster.disk(c.path(namespace))
 		switch holder := disk.holder; {
 		case holder == nil:

@@ -44,7 +44,8 @@ type candidate struct {
 type evacuation struct {
 	*run
 	candidates []*candidate
-	// inUse has a disk of each VM that should be running on the host, with or without failover.
+	// inUse has a disk of each VM that should be running on the host, with or without failover. It omits the pools
+	// that are not ready, which cannot say whether the host is alive.
 	inUse []disk
 	// settledAt is when the pools and destinations of the candidates have all been up for settleTime.
 	settledAt time.Time
@@ -143,8 +144,8 @@ func (e *evacuation) gather(view store.Reader) error {
 		if err != nil {
 			return fmt.Errorf("find the disks of VM %s: %w", o.VM.Name, err)
 		}
-		if shouldRun(o.VM) && len(c.disks) > 0 {
-			e.inUse = append(e.inUse, c.disks[0])
+		if err := e.noteInUse(view, c); err != nil {
+			return err
 		}
 		awaitsMigration := o.VM.Status.Migration != "" && e.isStale(o.VM)
 		if !wantsFailover(o.VM) || awaitsMigration {
@@ -153,6 +154,24 @@ func (e *evacuation) gather(view store.Reader) error {
 		e.candidates = append(e.candidates, c)
 		if err := e.noteUptime(view, o); err != nil {
 			return fmt.Errorf("get the destination and storage pool of VM %s: %w", o.VM.Name, err)
+		}
+	}
+	return nil
+}
+
+// noteInUse adds a disk of c to e.inUse, if c has one that qualifies.
+func (e *evacuation) noteInUse(view store.Reader, c *candidate) error {
+	if !shouldRun(c.vm) {
+		return nil
+	}
+	for _, d := range c.disks {
+		pool, err := atlas.LookupPool(view, d.pool)
+		if err != nil {
+			return err
+		}
+		if pool.Unready == "" {
+			e.inUse = append(e.inUse, d)
+			break
 		}
 	}
 	return nil

@@ -114,6 +114,11 @@ func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 	if difference != nil && difference.Status.Type == meta.DifferenceMissing {
 		return fmt.Sprintf("host %s did not have the VM when it last responded; delete that host with force to have the VM fail over", s.Host), nil
 	}
+	// Even a pool that is only full is an obstacle, because it cannot list or break locks.
+	bootPool, err := atlas.LookupPool(r, vm.Spec.StoragePool)
+	if err != nil || bootPool.Unready != "" {
+		return bootPool.Unready, err
+	}
 	volumes, err := atlas.LookupVolumes(r, atlas.Union(atlas.VolumeNames(&vm.Spec), s.Volumes))
 	if err != nil {
 		return "", err
@@ -125,6 +130,9 @@ func obstacleOf(r store.Reader, vm *atlas.VM) (string, error) {
 		}
 		if !pool.Shared {
 			return fmt.Sprintf("volume %s is not in a shared storage pool", name), nil
+		}
+		if pool.Unready != "" {
+			return pool.Unready, nil
 		}
 	}
 	return "", nil

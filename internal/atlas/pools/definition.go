@@ -49,12 +49,17 @@ func Definition(sealer Sealer) *resource.Definition[atlasv1.StoragePoolSpec, atl
 				{Name: "MESSAGE", JSONPath: `{.status.conditions[?(@.type=="Ready")].message}`, Wide: true},
 			},
 		},
-		Default:      func(_ context.Context, c *change) error { return setDefaults(c, sealer) },
-		Validate:     validate,
-		BeforeDelete: checkUnused,
-		Derive:       derive,
-		Join:         measure,
-		Summarize:    summarize,
+		Default:  func(_ context.Context, c *change) error { return setDefaults(c, sealer) },
+		Validate: validate,
+		BeforeDelete: func(_ context.Context, c *change) error {
+			if err := checkUnused(c); err != nil {
+				return err
+			}
+			return detachFences(c.Tx, c.Old)
+		},
+		Derive:    derive,
+		Join:      measure,
+		Summarize: summarize,
 		Export: func(_ store.Reader, p *atlas.StoragePool, e *resource.Export) error {
 			if p.Spec.Ceph != nil {
 				e.Lacks("spec.ceph.key")
@@ -108,7 +113,7 @@ func disksOf(r store.Reader, name string) ([]*atlas.VM, []*atlas.Volume, error) 
 	return vms, volumes, nil
 }
 
-func checkUnused(_ context.Context, c *change) error {
+func checkUnused(c *change) error {
 	if c.Name == atlasv1.DefaultStoragePool {
 		return rest.Conflict("cannot delete storage pool %q: it is built in", c.Name)
 	}
@@ -149,6 +154,45 @@ func checkNoUnknownDisks(r store.Reader, pool string, faults []atlasv1.HostFault
 			if v.StoragePool == pool {
 				return rest.Conflict(format, pool, h.Name, v.ID)
 			}
+		}
+	}
+	return nil
+}
+
+// detachFences removes a pool that is being deleted from all fences. A block applies to a whole cluster, so another pool
+// of that cluster inherits it. Without one, nothing could lift the block, which is acceptable only for a removed host.
+func detachFences(tx store.Tx, pool *atlas.StoragePool) error {
+	fences, _, err := atlas.Fences.List(tx, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list fences: %w", err)
+	}
+	pools, err := listShared(tx)
+	if err != nil {
+		return err
+	}
+	heir := slices.IndexFunc(pools, func(other *atlas.StoragePool) bool {
+		return other.Name != pool.Name && other.Status.ClusterID == pool.Status.ClusterID
+	})
+	for _, fence := range fences {
+		addresses := fence.Status.Addresses
+		blocked := addresses[pool.Name]
+		if len(blocked) == 0 {
+			continue
+		}
+		host, err := atlas.Lookup(tx, atlas.Hosts, fence.Name)
+		if err != nil {
+			return fmt.Errorf("get host %s: %w", fence.Name, err)
+		}
+		switch {
+		case heir >= 0:
+			name := pools[heir].Name
+			addresses[name] = distinct(slices.Concat(addresses[name], blocked))
+		case host != nil && host.UID == fence.Status.HostUID:
+			return rest.Conflict("cannot delete storage pool %q: host %s is fenced in its cluster; bring the host back, or delete it with force", pool.Name, host.Name)
+		}
+		delete(addresses, pool.Name)
+		if err := atlas.Fences.Update(tx, fence); err != nil {
+			return fmt.Errorf("store the fence of host %s: %w", fence.Name, err)
 		}
 	}
 	return nil

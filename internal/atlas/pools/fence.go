@@ -168,8 +168,8 @@ func (s *openPool) revokeUnseen(ctx context.Context, host string, u ceph.User) e
 	return s.revoke(ctx, u.Name)
 }
 
-// forgetFormerAddresses deletes the stored addresses of a host that has no fence, after evicting what the host has left
-// at them. Call it only once the host has a key for each disk that it uses, and has none open from another address.
+// forgetFormerAddresses evicts what a host without a fence has left at its stored addresses, and deletes those once the
+// host has no disk open from them. Call it only once the host has a key for each disk that it should have.
 func (r *keyRun) forgetFormerAddresses(ctx context.Context, f *keyFacts) error {
 	var addresses []netip.Addr
 	isObsolete := func(view store.Reader) (_ bool, err error) {
@@ -191,13 +191,18 @@ func (r *keyRun) forgetFormerAddresses(ctx context.Context, f *keyFacts) error {
 	var revoked []ceph.User
 	for _, a := range addresses {
 		for _, namespace := range f.wanted {
-			revoked = append(revoked, ceph.User{Namespace: namespace, From: a})
+			if !f.isOpenFrom(namespace, a) {
+				revoked = append(revoked, ceph.User{Namespace: namespace, From: a})
+			}
 		}
 	}
 	for batch := range slices.Chunk(revoked, keyBatch) {
 		if err := errors.Join(r.evictFormerClients(ctx, f, batch)...); err != nil {
 			return err
 		}
+	}
+	if f.usesFormerAddress() {
+		return nil
 	}
 	return r.cfg.Store.Update(ctx, func(tx store.Tx) error {
 		if obsolete, err := isObsolete(tx); !obsolete {

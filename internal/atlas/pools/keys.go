@@ -143,8 +143,7 @@ func (r *keyRun) reconcile(ctx context.Context) (reconcile.Result, error) {
 	plan := planKeys(facts)
 	err = r.carryOut(ctx, facts, plan)
 	r.setDenied(errors.Is(err, ceph.ErrDenied))
-	usesOneAddress := facts.has.Address.IsValid() && !facts.usesFormerAddress()
-	if err == nil && usesOneAddress {
+	if err == nil && facts.has.Address.IsValid() {
 		err = r.forgetFormerAddresses(ctx, facts)
 	}
 	if err != nil {

@@ -108,7 +108,7 @@ func planKeys(f *keyFacts) (plan keyPlan) {
 		own := h.host == f.host && h.installation == f.installation && h.storagePool == f.storagePool
 		successor, hasDisk := kept[u.Namespace]
 		obsolete := (own || inherited) && successor != u.Name
-		hasFormerDaemon := u.From != f.has.Address && slices.Contains(keys[u.Namespace].OpenFrom, u.From)
+		hasFormerDaemon := u.From != f.has.Address && f.isOpenFrom(u.Namespace, u.From)
 		switch {
 		case !obsolete:
 		case own && hasDisk && hasFormerDaemon:
@@ -119,6 +119,13 @@ func planKeys(f *keyFacts) (plan keyPlan) {
 		}
 	}
 	return plan
+}
+
+// isOpenFrom reports whether the host has a storage daemon for a namespace that connects from the address a.
+func (f *keyFacts) isOpenFrom(namespace string, a netip.Addr) bool {
+	return slices.ContainsFunc(f.has.Keys, func(key metalv1.StorageKey) bool {
+		return key.Namespace == namespace && slices.Contains(key.OpenFrom, a)
+	})
 }
 
 // usesFormerAddress reports whether the host has a disk open from an address that its routes no longer choose.
