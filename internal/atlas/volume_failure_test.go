@@ -117,11 +117,14 @@ func TestVolumeIsAdoptedByANewServer(t *testing.T) {
 		vm, uid := h.vm("db"), h.volume().UID
 		h.replaceServer()
 		h.addPool("lan")
-		h.finding(copyOnH1, "adopt the volume as data")
+		before := h.finding(copyOnH1, "adopt the volume as data")
 		h.refused(h.tryAddVolume("data", atlasv1.VolumeSpec{SizeMiB: 1024}), "already has a volume")
 		h.resolve(unknown(vm), meta.ResolutionAccept)
 		h.says("db", "has no volume data")
-		h.finding(copyOnH1, "holds the volume")
+		<-time.After(time.Minute)
+		if after := h.finding(copyOnH1); !resource.EqualJSON(after, before) {
+			t.Errorf("adopting the VM would discard a resolution, because it has changed the finding from %+v to %+v", before, after)
+		}
 		h.resolve(copyOnH1, meta.ResolutionAccept)
 		h.sameVM(h.ready("db"), vm)
 		h.onlyOn("h1")

@@ -63,8 +63,6 @@ type unknownVolume struct {
 	seen *metalv1.Volume
 	// stray is set if the database has the volume, but uses another copy.
 	stray bool
-	// holderIsKnown is set if the database has the VM that holds the copy.
-	holderIsKnown bool
 }
 
 func (u *unknownVolume) resolve(ctx context.Context, host *atlas.Host) error {
@@ -115,14 +113,6 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 		return "", u.forget(tx)
 	}
 	u.stray = known != nil
-	holder := u.seen.VirtualMachineID
-	if holder != "" {
-		vm, err := atlas.LookupByMetalID(tx, holder)
-		if err != nil {
-			return "", fmt.Errorf("look up VM %s: %w", holder, err)
-		}
-		u.holderIsKnown = vm != nil
-	}
 	adopted := recordOf(u.host, u.seen)
 	finding := meta.Finding{Object: atlas.UnknownVolumeReference(u.host, u.id), Type: meta.DifferenceUnknown}
 	if known != nil {
@@ -138,7 +128,7 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 	switch {
 	case err != nil:
 		return "", err
-	case resolution == meta.ResolutionEnforce && holder != "":
+	case resolution == meta.ResolutionEnforce && u.seen.VirtualMachineID != "":
 		return "", u.awaitHolder(tx)
 	case resolution != meta.ResolutionAccept || u.seen.State == metalv1.VolumeReceived:
 		return resolution, u.list(tx, atlasv1.UnknownVolume{ID: u.id, SizeMiB: u.seen.SizeMiB, StoragePool: u.seen.StoragePool})
@@ -163,20 +153,24 @@ func (u *unknownVolume) record(tx store.Tx) (meta.Resolution, error) {
 }
 
 // awaitHolder lets the deletion of the copy wait for that of the unknown VM that holds it. It fails the resolution if the
-// operator has not asked to delete that VM. The VM's difference may be gone before the copy is seen to be released.
+// database has that VM, or the operator has not asked to delete it.
 func (u *unknownVolume) awaitHolder(tx store.Tx) error {
-	d, err := differences.Lookup(tx, atlas.UnknownReference(u.host, u.seen.VirtualMachineID))
+	holder := u.seen.VirtualMachineID
+	known, err := atlas.LookupByMetalID(tx, holder)
 	if err != nil {
-		return fmt.Errorf("get the difference of VM %s: %w", u.seen.VirtualMachineID, err)
+		return fmt.Errorf("look up VM %s: %w", holder, err)
 	}
-	if d == nil || d.Spec.Resolution == meta.ResolutionEnforce {
+	d, err := differences.Lookup(tx, atlas.UnknownReference(u.host, holder))
+	if err != nil {
+		return fmt.Errorf("get the difference of VM %s: %w", holder, err)
+	}
+	// The VM's difference may be gone before the copy is seen to be released.
+	isBeingDeleted := d == nil || d.Spec.Resolution == meta.ResolutionEnforce
+	if known == nil && isBeingDeleted {
 		return nil
 	}
-	return differences.Fail(tx, atlas.UnknownVolumeReference(u.host, u.id), u.errHeld())
-}
-
-func (u *unknownVolume) errHeld() error {
-	return fmt.Errorf("VM %s holds the volume; first detach it, or delete that VM", u.seen.VirtualMachineID)
+	cause := fmt.Errorf("VM %s holds the volume; first detach it, or delete that VM", holder)
+	return differences.Fail(tx, atlas.UnknownVolumeReference(u.host, u.id), cause)
 }
 
 func (u *unknownVolume) forget(tx store.Tx) error {
@@ -278,12 +272,9 @@ func (u *unknownVolume) describeUnknown(r store.Reader, f *meta.Finding, v *atla
 	return nil
 }
 
-// deletion returns the outcome of deleting the copy. It ignores an unknown VM that holds the copy, so that the two can be
-// deleted together. Otherwise, deleting the VM would change the finding, which would discard the resolution.
+// deletion returns the outcome of deleting the copy. It ignores a VM that holds the copy, so that the two can be adopted or
+// deleted together. Otherwise, resolving the VM's difference would change this finding, and discard its resolution.
 func (u *unknownVolume) deletion() meta.Outcome {
-	if u.holderIsKnown {
-		return meta.Outcome{Refusal: u.errHeld().Error()}
-	}
 	if pool := u.seen.StoragePool; pool != "" {
 		kept := atlas.KeptInCeph(pool, metalv1.VolumeNamespace(u.id))
 		return meta.Outcome{
