@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/atlastest"
 	"freehold.dev/freehold/internal/atlas/failover"
 	"freehold.dev/freehold/internal/kernel/store"
@@ -46,6 +47,21 @@ func TestBrokenPoolDoesNotAffectFailoverInAnother(t *testing.T) {
 	}
 }
 
+func TestBrokenPoolCausesNoFailover(t *testing.T) {
+	withFailover(t, func(_ *testing.T, o *outage) {
+		o.addCeph("other")
+		o.createOn("h1", "web", inOtherPool)
+		o.must(o.tryUpdate("db", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerStopped }))
+		o.until("db", "is stopped", func(vm *atlas.VM) bool { return vm.Status.State == atlasv1.StateStopped })
+		o.breakKey("other")
+
+		// Only the broken pool could show that the host is alive.
+		o.Host("h1").SetDown(true)
+		o.must(o.tryUpdate("db", func(vm *atlas.VM) { vm.Spec.Power = atlasv1.PowerRunning }))
+		o.stays("db", "h1", "cannot find out whether the host is alive: storage pool other")
+	})
+}
+
 func TestFullPoolDelaysFailover(t *testing.T) {
 	withFailover(t, func(t *testing.T, o *outage) {
 		o.fill("ceph")
@@ -78,6 +94,8 @@ func TestFenceOutlivesItsPool(t *testing.T) {
 	for name, removed := range map[string]bool{"the host returns": false, "the host joins again": true} {
 		t.Run(name, func(t *testing.T) {
 			withLockedDisks(t, func(_ *testing.T, o *outage) {
+				o.addCeph("broken")
+				o.breakKey("broken")
 				o.fenceInEmptyPool()
 				if removed {
 					o.removeHost("h1")

@@ -42,6 +42,8 @@ type Storage interface {
 	KeyHolders(pool, namespace string) (hosts []string, known bool)
 	// Watchers returns the addresses of the clients that have a disk open, and have been heard from in the last 30 seconds.
 	Watchers(ctx context.Context, pool, namespace string) ([]netip.Addr, error)
+	// LockHolders returns the addresses of the clients that have the lock of a disk, whether or not they are alive.
+	LockHolders(ctx context.Context, pool, namespace string) ([]netip.Addr, error)
 	// Record returns the record of the VM with the given ID, and whether a host has saved one.
 	Record(ctx context.Context, pool, id string) (data []byte, found bool, _ error)
 	// HasDisk reports whether a namespace has a complete disk.

@@ -47,6 +47,8 @@ type evacuation struct {
 	// inUse has a disk of each VM that should be running on the host, with or without failover. It omits the pools
 	// that are not ready, which cannot say whether the host is alive.
 	inUse []disk
+	// unreadyPool describes a pool that has kept a VM out of inUse, or is "".
+	unreadyPool string
 	// settledAt is when the pools and destinations of the candidates have all been up for settleTime.
 	settledAt time.Time
 	// addresses has the host's addresses by pool.
@@ -164,6 +166,7 @@ func (e *evacuation) noteInUse(view store.Reader, c *candidate) error {
 	if !shouldRun(c.vm) {
 		return nil
 	}
+	var unready string
 	for _, d := range c.disks {
 		pool, err := atlas.LookupPool(view, d.pool)
 		if err != nil {
@@ -171,9 +174,11 @@ func (e *evacuation) noteInUse(view store.Reader, c *candidate) error {
 		}
 		if pool.Unready == "" {
 			e.inUse = append(e.inUse, d)
-			break
+			return nil
 		}
+		unready = pool.Unready
 	}
+	e.unreadyPool = cmp.Or(e.unreadyPool, unready)
 	return nil
 }
 
@@ -238,6 +243,9 @@ func (e *evacuation) proceed(ctx context.Context) error {
 		if err := e.checkSilent(ctx); err != nil {
 			return err
 		}
+		if err := e.checkWitness(ctx); err != nil {
+			return err
+		}
 	}
 	if err := e.findAddresses(ctx, disksOf(movable(e.candidates))); err != nil {
 		return err
@@ -293,12 +301,18 @@ func (e *evacuation) findAddresses(ctx context.Context, disks []disk) error {
 			return fmt.Errorf("cannot fence the host: %w", err)
 		}
 		if e.fence != nil {
-			addresses = append(addresses, e.fence.Status.Addresses[d.pool]...) // their keys may be gone by now
+			addresses = mergeAddresses(addresses, e.fence.Status.Addresses[d.pool]) // their keys may be gone by now
 		}
-		slices.SortFunc(addresses, netip.Addr.Compare)
-		e.addresses[d.pool] = slices.Compact(addresses)
+		e.addresses[d.pool] = addresses
 	}
 	return nil
+}
+
+// mergeAddresses returns the addresses of a and b, sorted and without duplicates.
+func mergeAddresses(a, b []netip.Addr) []netip.Addr {
+	all := slices.Concat(a, b)
+	slices.SortFunc(all, netip.Addr.Compare)
+	return slices.Compact(all)
 }
 
 // checkSilent returns nil if Ceph has no client on the host for any of the disks in use.
@@ -311,7 +325,7 @@ func (e *evacuation) checkSilent(ctx context.Context) error {
 		if err != nil {
 			return fmt.Errorf("cannot find out whether the host is alive: %w", err)
 		}
-		if slices.ContainsFunc(watchers, func(a netip.Addr) bool { return slices.Contains(e.addresses[d.pool], a) }) {
+		if e.hasAnyAddress(d.pool, watchers) {
 			return fmt.Errorf("the storage pool has heard from the host within the last 30 seconds; if that lasts, the host is still running its VMs, "+
 				`and only "freehold delete host %s --force" makes them fail over`, e.name)
 		}
@@ -334,6 +348,30 @@ func (e *evacuation) checkSilent(ctx context.Context) error {
 		}
 	}
 	return nil
+}
+
+// checkWitness returns an error if the host may be running VMs in a pool that is not ready, and its silence in the other
+// pools proves nothing because it had no disk open there. A host that dies leaves its locks behind.
+func (e *evacuation) checkWitness(ctx context.Context) error {
+	mayBeEvicted := e.fence != nil
+	if e.unreadyPool == "" || mayBeEvicted {
+		return nil
+	}
+	for _, d := range e.inUse {
+		holders, err := e.cfg.Storage.LockHolders(ctx, d.pool, d.namespace)
+		if err != nil {
+			return fmt.Errorf("cannot find out whether the host is alive: %w", err)
+		}
+		if e.hasAnyAddress(d.pool, holders) {
+			return nil
+		}
+	}
+	return fmt.Errorf("cannot find out whether the host is alive: %s", e.unreadyPool)
+}
+
+// hasAnyAddress reports whether the host uses a pool from any of the given addresses.
+func (e *evacuation) hasAnyAddress(pool string, addresses []netip.Addr) bool {
+	return slices.ContainsFunc(addresses, func(a netip.Addr) bool { return slices.Contains(e.addresses[pool], a) })
 }
 
 // checkRecoverable returns nil if the host can be fenced off from c, and another host can then recover c.
@@ -377,9 +415,7 @@ func (e *evacuation) block(ctx context.Context, disks []disk) error {
 		if e.fence != nil {
 			addresses := maps.Clone(needed)
 			for pool, stored := range e.fence.Status.Addresses {
-				if len(addresses[pool]) == 0 {
-					addresses[pool] = stored
-				}
+				addresses[pool] = mergeAddresses(addresses[pool], stored)
 			}
 			e.fence.Status.Addresses = addresses
 			return atlas.Fences.Update(tx, e.fence)

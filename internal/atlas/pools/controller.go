@@ -102,6 +102,8 @@ type poolState struct {
 	blocked []netip.Addr
 	// granting has the namespaces for which each host may be getting a key right now.
 	granting map[string][]string
+	// evictedAt has when the server last looked for the locks at each host's former addresses.
+	evictedAt map[string]time.Time
 }
 
 // New returns a controller. It does nothing until it is added to a running manager.
@@ -199,7 +201,8 @@ func (c *Controller) open(ctx context.Context, name string) (*openPool, error) {
 	defer c.mu.Unlock()
 	if c.states[p.UID] == nil {
 		c.states[p.UID] = &poolState{
-			name: name, faults: map[string]string{}, denied: map[string]bool{}, granting: map[string][]string{}, addresses: map[string]netip.Addr{},
+			name: name, faults: map[string]string{}, denied: map[string]bool{}, granting: map[string][]string{},
+			evictedAt: map[string]time.Time{}, addresses: map[string]netip.Addr{},
 		}
 	}
 	return &openPool{Controller: c, pool: p, info: info, state: c.states[p.UID], cluster: c.cfg.Open(client)}, nil

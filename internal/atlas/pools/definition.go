@@ -160,7 +160,8 @@ func checkNoUnknownDisks(r store.Reader, pool string, faults []atlasv1.HostFault
 }
 
 // detachFences removes a pool that is being deleted from all fences. A block applies to a whole cluster, so another pool
-// of that cluster inherits it. Without one, nothing could lift the block, which is acceptable only for a removed host.
+// of that cluster inherits it, preferably a ready one.
+// Without one, nothing could lift the block, which is acceptable only for a removed host.
 func detachFences(tx store.Tx, pool *atlas.StoragePool) error {
 	fences, _, err := atlas.Fences.List(tx, store.Query{})
 	if err != nil {
@@ -170,9 +171,10 @@ func detachFences(tx store.Tx, pool *atlas.StoragePool) error {
 	if err != nil {
 		return err
 	}
-	heir := slices.IndexFunc(pools, func(other *atlas.StoragePool) bool {
-		return other.Name != pool.Name && other.Status.ClusterID == pool.Status.ClusterID
+	heirs := slices.DeleteFunc(pools, func(other *atlas.StoragePool) bool {
+		return other.Name == pool.Name || other.Status.ClusterID != pool.Status.ClusterID
 	})
+	firstReady := slices.IndexFunc(heirs, func(p *atlas.StoragePool) bool { return atlas.IsTrue(p.Status.Readiness, meta.ConditionReady) })
 	for _, fence := range fences {
 		addresses := fence.Status.Addresses
 		blocked := addresses[pool.Name]
@@ -184,8 +186,8 @@ func detachFences(tx store.Tx, pool *atlas.StoragePool) error {
 			return fmt.Errorf("get host %s: %w", fence.Name, err)
 		}
 		switch {
-		case heir >= 0:
-			name := pools[heir].Name
+		case len(heirs) > 0:
+			name := heirs[max(firstReady, 0)].Name
 			addresses[name] = distinct(slices.Concat(addresses[name], blocked))
 		case host != nil && host.UID == fence.Status.HostUID:
 			return rest.Conflict("cannot delete storage pool %q: host %s is fenced in its cluster; bring the host back, or delete it with force", pool.Name, host.Name)

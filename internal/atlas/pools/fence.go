@@ -8,6 +8,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
@@ -188,6 +189,10 @@ func (r *keyRun) forgetFormerAddresses(ctx context.Context, f *keyFacts) error {
 	if !obsolete {
 		return err
 	}
+	// A disk can stay open from a former address indefinitely, and the host's keys are then checked every few seconds.
+	if f.usesFormerAddress() && !r.beginEviction() {
+		return nil
+	}
 	var revoked []ceph.User
 	for _, a := range addresses {
 		for _, namespace := range f.wanted {
@@ -212,10 +217,33 @@ func (r *keyRun) forgetFormerAddresses(ctx context.Context, f *keyFacts) error {
 	})
 }
 
+// beginEviction reports whether auditInterval has passed since it last returned true for the host.
+func (r *keyRun) beginEviction() bool {
+	r.mu.Lock()
+	defer r.mu.Unlock()
+	if time.Since(r.state.evictedAt[r.host.Name]) < auditInterval {
+		return false
+	}
+	r.state.evictedAt[r.host.Name] = time.Now()
+	return true
+}
+
 // Watchers implements failover.Storage.
 func (c *Controller) Watchers(ctx context.Context, pool, namespace string) (addresses []netip.Addr, _ error) {
 	err := c.use(ctx, pool, func(s *openPool) (err error) {
 		addresses, err = s.cluster.Watchers(ctx, namespace)
+		return err
+	})
+	return addresses, err
+}
+
+// LockHolders implements failover.Storage.
+func (c *Controller) LockHolders(ctx context.Context, pool, namespace string) (addresses []netip.Addr, _ error) {
+	err := c.use(ctx, pool, func(s *openPool) error {
+		holders, err := s.cluster.Holders(ctx, namespace)
+		for _, h := range holders {
+			addresses = append(addresses, h.IP())
+		}
 		return err
 	})
 	return addresses, err

@@ -272,8 +272,8 @@ func (u *unknownVolume) describeUnknown(r store.Reader, f *meta.Finding, v *atla
 	return nil
 }
 
-// deletion returns the outcome of deleting the copy. It ignores a VM that holds the copy, so that the two can be adopted or
-// deleted together. Otherwise, resolving the VM's difference would change this finding, and discard its resolution.
+// deletion returns the outcome of deleting the copy. It ignores a VM that holds the copy.
+// Otherwise, resolving the VM's difference would change this finding, and discard its resolution.
 func (u *unknownVolume) deletion() meta.Outcome {
 	if pool := u.seen.StoragePool; pool != "" {
 		kept := atlas.KeptInCeph(pool, metalv1.VolumeNamespace(u.id))
