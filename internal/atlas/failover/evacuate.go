@@ -237,7 +237,7 @@ func (e *evacuation) proceed(ctx context.Context) error {
 	case !worthFencing():
 		return errors.New("a stopped VM moves only once its host is fenced; start it to have that done")
 	case inDoubt && time.Now().Before(e.settledAt):
-		return errors.New("the server, the storage pool or another host has only just come up, so this host gets time to follow")
+		return errors.New("the server, the storage pool or another host has only just come up; waiting 30 seconds in case this host returns too")
 	}
 	if inDoubt {
 		if err := e.checkSilent(ctx); err != nil {

@@ -126,10 +126,12 @@ func checkUnused(c *change) error {
 		names = append(names, v.Name)
 	}
 	if len(names) > 0 {
-		return rest.InUse(atlas.Users("Volume", names...), "cannot delete storage pool %q: it has the volumes %s", c.Name, atlas.Abbreviate(names, 10))
+		return rest.InUse(atlas.Users("Volume", names...), "cannot delete storage pool %q: it has the volumes %s; first delete them, or move them to another pool",
+			c.Name, atlas.Abbreviate(names, 10))
 	}
 	if users := atlas.VMUsers(vms); len(users) > 0 {
-		return rest.InUse(users, "cannot delete storage pool %q: it has the boot disk of %s", c.Name, atlas.DescribeUsers(users))
+		return rest.InUse(users, "cannot delete storage pool %q: it has the boot disk of %s; first delete each of them",
+			c.Name, atlas.DescribeUsers(users))
 	}
 	return checkNoUnknownDisks(c.Tx, c.Name, c.Old.Status.HostFaults)
 }
@@ -190,7 +192,8 @@ func detachFences(tx store.Tx, pool *atlas.StoragePool) error {
 			name := heirs[max(firstReady, 0)].Name
 			addresses[name] = distinct(slices.Concat(addresses[name], blocked))
 		case host != nil && host.UID == fence.Status.HostUID:
-			return rest.Conflict("cannot delete storage pool %q: host %s is fenced in its cluster; bring the host back, or delete it with force", pool.Name, host.Name)
+			return rest.Conflict("cannot delete storage pool %[1]q: host %[2]s is fenced in its cluster; bring the host back or, "+
+				`if it is permanently lost, power it off and run "freehold delete host %[2]s --force"`, pool.Name, host.Name)
 		}
 		delete(addresses, pool.Name)
 		if err := atlas.Fences.Update(tx, fence); err != nil {

@@ -27,7 +27,8 @@ func validateFailover(r store.Reader, s *atlasv1.VirtualMachineSpec) (errs field
 	check := func(what, poolName string) error {
 		pool, err := atlas.LookupPool(r, poolName)
 		if err == nil && !pool.Shared && !pool.Missing {
-			detail := fmt.Sprintf("requires all disks to be in shared storage pools, but %s is in the pool %s; choose another with its spec.storagePool (--storage-pool)", what, pool.Name)
+			detail := fmt.Sprintf("requires all disks to be in shared storage pools, but %s is in the pool %s; "+
+				`choose another with --storage-pool (spec.storagePool) or, if the disk exists, move it with "freehold migrate"`, what, pool.Name)
 			errs = append(errs, field.Forbidden(specPath.Child("failover"), detail))
 		}
 		return err

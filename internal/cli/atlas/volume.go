@@ -47,7 +47,7 @@ it is not replicated. The snapshots and backups of its VM include it.`,
 			return wait.forSize(ctx, t, in.Spec.SizeMiB)
 		}
 		if err := a.attachVolume(ctx, c, t, vm); err != nil {
-			return fmt.Errorf("%w; the volume remains, so retry with 'freehold attach volume %s --vm %s'", err, t.Name, vm)
+			return fmt.Errorf("%w; the volume remains, so correct that and retry with 'freehold attach volume %s --vm %s'", err, t.Name, vm)
 		}
 		return wait.forAttachment(ctx, t, vm)
 	})
