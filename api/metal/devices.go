@@ -73,8 +73,9 @@ type InsertedCD struct {
 
 // DeviceUpdate is the request that replaces a VM's devices and discs. Repeating it refreshes signed URLs.
 type DeviceUpdate struct {
-	Devices Devices `json:"devices" required:"true" doc:"A change takes effect at the next start."`
-	CDs     []CD    `json:"cds" required:"true" doc:"The discs. Other drives are empty. A change needs no restart."`
+	Devices Devices    `json:"devices" required:"true" doc:"A change takes effect at the next start."`
+	CDs     []CD       `json:"cds" required:"true" doc:"The discs. Other drives are empty. A change needs no restart."`
+	Image   *ImageSpec `json:"image,omitempty" required:"false" doc:"Replaces the stored URLs of those files of the VM's image that have the same digests."`
 }
 
 // GuestInterface is a bridged interface as the guest agent reports it. The guest is not trusted.

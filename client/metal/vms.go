@@ -171,7 +171,8 @@ func local(socketPath string) *Client {
 }
 
 // SetDevices replaces a VM's devices, from its next start, and its discs, at once. Repeating the call
-// refreshes the signed URLs of the discs.
-func (c *Client) SetDevices(ctx context.Context, id string, devices metalv1.Devices, cds []metalv1.CD) (*metalv1.VM, error) {
-	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/devices", metalv1.DeviceUpdate{Devices: devices, CDs: nonNil(cds)})
+// refreshes the signed URLs.
+func (c *Client) SetDevices(ctx context.Context, id string, update metalv1.DeviceUpdate) (*metalv1.VM, error) {
+	update.CDs = nonNil(update.CDs)
+	return call[metalv1.VM](ctx, c, http.MethodPut, vmPath(id)+"/devices", update)
 }

@@ -97,7 +97,7 @@ func TestBridgedGuest(t *testing.T) {
 	t.Log("A migration keeps an interface whose removal awaits a restart.")
 	stopEcho = p.startEcho()
 	spec.Devices.BridgedNICs = spec.Devices.BridgedNICs[1:]
-	p.a.must(p.a.atlas().SetDevices(t.Context(), migratingVM, spec.Devices, nil))
+	p.a.must(p.a.atlas().SetDevices(t.Context(), migratingVM, metalv1.DeviceUpdate{Devices: spec.Devices}))
 	if m := p.b.migrate("refused", from(p.a, metalv1.MigrationLive), metalv1.MigrationFailed); !strings.Contains(m.Error.Message, "no bridge lan") || len(m.Transfers) > 0 {
 		t.Errorf("migration to a host without the bridge: %s", toJSON(m))
 	}
@@ -237,7 +237,7 @@ func TestBridgedDebian(t *testing.T) {
 	}
 
 	t.Log("cloud-init configures interfaces that are added after the first boot.")
-	h.must(h.atlas().SetDevices(t.Context(), v.id, metalv1.Devices{BridgedNICs: []metalv1.BridgedNIC{lanNIC(0), lanNIC(1)}}, nil))
+	h.must(h.atlas().SetDevices(t.Context(), v.id, metalv1.DeviceUpdate{Devices: metalv1.Devices{BridgedNICs: []metalv1.BridgedNIC{lanNIC(0), lanNIC(1)}}}))
 	h.must(h.atlas().RestartVM(t.Context(), v.id))
 	h.lanAddresses(v.id, 2)
 	v.waitBooted()

@@ -83,5 +83,8 @@ func setDevices(_ *machine, spec *metalv1.VMSpec, in metalv1.DeviceUpdate) *meta
 	}
 	spec.Devices = in.Devices
 	spec.CDs = append([]metalv1.CD(nil), in.CDs...)
+	if in.Image != nil && in.Image.Ref == spec.Image.Ref {
+		spec.Image.RootFS, spec.Image.Kernel, spec.Image.Initrd = in.Image.RootFS, in.Image.Kernel, in.Image.Initrd
+	}
 	return nil
 }

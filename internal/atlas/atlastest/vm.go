@@ -401,9 +401,10 @@ func subresource[In any](h *Host, method, name string, f func(m *machine, spec *
 		spec = canonical(m.id, spec)
 		if fingerprint(spec) != fingerprint(m.spec) {
 			m.observed.SSHKeysPending = m.observed.SSHKeysPending || !slices.Equal(spec.SSHKeys, m.spec.SSHKeys)
-			m.spec, m.changedAt = spec, time.Now()
+			m.changedAt = time.Now()
 			m.generation++
 		}
+		m.spec = spec // its signed URLs may be new
 		return m.view(), nil
 	})
 }

@@ -107,7 +107,7 @@ func (r *run) converge(ctx context.Context, seen *metalv1.VM, pool atlas.Pool) (
 		}
 	}
 	vm.Status.Manifest.Pending = blocked != nil || refused != nil || deferred != nil || lacksDevice || moving != nil
-	if err := r.refreshDiscs(ctx, seen, devices); err != nil {
+	if err := r.refreshURLs(ctx, seen, devices); err != nil {
 		return v, err
 	}
 	if err := r.confirmAddress(ctx, seen); err != nil {
@@ -153,7 +153,7 @@ func (r *run) send(ctx context.Context, a action, d *metalv1.Desired, network me
 	case doDiskLimits:
 		seen, err = r.client.SetDiskWithLimits(ctx, r.id, d.DiskMiB, metalv1.DiskLimits(s.DiskLimits))
 	case doDevices:
-		seen, err = r.client.SetDevices(ctx, r.id, devices.devices, r.signedDiscs(devices))
+		seen, err = r.client.SetDevices(ctx, r.id, metalv1.DeviceUpdate{Devices: devices.devices, CDs: r.signedDiscs(devices)})
 	case doRestart:
 		seen, err = r.client.RestartVM(ctx, r.id)
 	default:

@@ -102,14 +102,25 @@ func (r *run) signedDiscs(p *devicePlan) (cds []metalv1.CD) {
 	return cds
 }
 
-// refreshDiscs sends the discs again if a download is failing. The host's URLs may have been signed for its
-// former key, or for the host that the VM has come from.
-func (r *run) refreshDiscs(ctx context.Context, seen *metalv1.VM, p *devicePlan) error {
+// refreshURLs sends the URLs of the discs and the image again if a download is failing. They may have been
+// signed for the host's former key, for the host that the VM has come from, or with a former root key.
+func (r *run) refreshURLs(ctx context.Context, seen *metalv1.VM, p *devicePlan) error {
 	failing := seen.Observed.Error != nil && seen.Observed.Phase == metalv1.PhaseImage
-	if !failing || len(seen.Desired.CDs) == 0 {
+	if !failing || !p.acceptedIn(&seen.Desired) {
 		return nil
 	}
-	_, err := fromHost(r.client.SetDevices(ctx, r.id, p.devices, r.signedDiscs(p)))
+	update := metalv1.DeviceUpdate{Devices: p.devices, CDs: r.signedDiscs(p)}
+	err := r.cfg.Store.View(ctx, func(view store.Reader) error {
+		source, err := originOf(view, r.vm)
+		if err == nil && source.wait.reason == "" {
+			update.Image = new(r.cfg.ImageSpec(source.content, r.host))
+		}
+		return err
+	})
+	if err != nil {
+		return fmt.Errorf("look up the VM's image: %w", err)
+	}
+	_, err = fromHost(r.client.SetDevices(ctx, r.id, update))
 	return err
 }
 

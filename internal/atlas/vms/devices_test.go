@@ -112,6 +112,17 @@ func TestFailingDiscGetsNewURL(t *testing.T) {
 	})
 }
 
+func TestFailingImageGetsNewURL(t *testing.T) {
+	inRegion(t, []string{"h1"}, func(t *testing.T, f *fixture) {
+		f.create("web")
+		before, id := f.specOnHost("web").Image.RootFS.URL, f.vm("web").Status.ID
+		atlastest.Edit(f.Region, atlas.Hosts, "h1", func(h *atlas.Host) { h.Status.Certificate.Fingerprint = "rejoined" })
+		f.Host("h1").FailDownload(id)
+		<-time.After(20 * time.Second)
+		equal(t, "same URL", f.Host("h1").Spec(id).Image.RootFS.URL == before, false)
+	})
+}
+
 func TestHardwareDefaults(t *testing.T) {
 	inRegion(t, []string{"h1"}, func(t *testing.T, f *fixture) {
 		f.AddImage("appliance", func(i *atlas.Image) {

@@ -52,6 +52,21 @@ func withDisc(t *testing.T) *fixture {
 	return r
 }
 
+func TestImageURLIsRefreshedWithoutARestart(t *testing.T) {
+	r := withDisc(t)
+	r.host.OnLaunch = func(string, vm.Machine) { t.Error("the VM was restarted") }
+	original := *testSpec().Image.RootFS
+	renewed := metalv1.ImageSource{URL: original.URL + "?signature=new", SHA256: original.SHA256}
+	for _, source := range []metalv1.ImageSource{renewed, disc("9").Source} { // the second is another file
+		update := metalv1.DeviceUpdate{Devices: oneDrive, CDs: []metalv1.CD{disc("1")}, Image: &metalv1.ImageSpec{RootFS: &source}}
+		record := ok[*vm.Record](r)(r.SetDevices(t.Context(), "a", update))
+		r.settle()
+		if got := *record.Spec.Image.RootFS; got != renewed {
+			t.Errorf("the image is %+v, want %+v", got, renewed)
+		}
+	}
+}
+
 func TestDiscsChangeWithoutARestart(t *testing.T) {
 	r := withDisc(t)
 	r.host.OnLaunch = func(string, vm.Machine) { t.Error("the VM was restarted") }

@@ -131,6 +131,19 @@ func WithoutQueries(s metalv1.ImageSpec) metalv1.ImageSpec {
 	})
 }
 
+// RefreshURLs returns a deep copy of s in which each file has the URL of the same file in renewed, if that
+// URL is valid.
+func RefreshURLs(s, renewed metalv1.ImageSpec) metalv1.ImageSpec {
+	return mapSources(s, func(src metalv1.ImageSource) metalv1.ImageSource {
+		for _, other := range []*metalv1.ImageSource{renewed.RootFS, renewed.Kernel, renewed.Initrd} {
+			if other != nil && strings.EqualFold(other.SHA256, src.SHA256) && checkURL(other.URL) == "" {
+				src.URL = other.URL
+			}
+		}
+		return src
+	})
+}
+
 func mapSources(s metalv1.ImageSpec, change func(metalv1.ImageSource) metalv1.ImageSource) metalv1.ImageSpec {
 	for _, src := range []**metalv1.ImageSource{&s.RootFS, &s.Kernel, &s.Initrd} {
 		if *src != nil {

@@ -25,6 +25,9 @@ func (m *Manager) SetDevices(ctx context.Context, id string, update metalv1.Devi
 		}
 		r.Spec.Devices = canonicalDevices(update.Devices)
 		r.Spec.CDs = canonicalCDs(update.CDs)
+		if update.Image != nil {
+			r.Spec.Image = image.RefreshURLs(r.Spec.Image, *update.Image)
+		}
 		return invalid(errs)
 	})
 }
