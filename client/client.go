@@ -25,6 +25,9 @@ type Config struct {
 	// Fingerprint pins the server's key and disables CA verification. It is the hexadecimal SHA-256
 	// of the DER public key or certificate; "sha256:" and colons are optional.
 	Fingerprint string
+	// OnKeyRotation, if set, is called when the server presents a new key that the pinned one has
+	// endorsed. The client then trusts only the new key; store its fingerprint for later clients.
+	OnKeyRotation func(fingerprint string)
 	// UserAgent defaults to "freehold-client".
 	UserAgent string
 	// Timeout limits each attempt of a non-streaming request. It defaults to 30 seconds.
@@ -53,7 +56,7 @@ func New(cfg Config) (*Client, error) {
 		return nil, err
 	}
 	if cfg.HTTPClient == nil {
-		transport, err := dial.Transport(cfg.CAFile, cfg.Fingerprint)
+		transport, err := dial.Transport(cfg.CAFile, cfg.Fingerprint, cfg.OnKeyRotation)
 		if err != nil {
 			return nil, err
 		}

@@ -2,6 +2,10 @@ package meta
 
 import "time"
 
+// KeyEndorsementName is the common name of a certificate in which a TLS key of the server names its
+// successor. A server whose key was rotated presents these certificates after its own, newest first.
+const KeyEndorsementName = "Freehold server key"
+
 // ServerVersion describes the server's build.
 type ServerVersion struct {
 	Version   string `json:"version" doc:"Freehold version."`

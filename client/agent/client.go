@@ -27,6 +27,9 @@ type Options struct {
 	// Fingerprint pins the server instead of verifying its certificate chain. It is the hex SHA-256
 	// of the DER public key or certificate. A "sha256:" prefix and colons are optional.
 	Fingerprint string
+	// OnKeyRotation, if set, is called when the server presents a new key that the pinned one has
+	// endorsed. The client then trusts only the new key; store its fingerprint for later clients.
+	OnKeyRotation func(fingerprint string)
 	// UserAgent defaults to "freehold-agent".
 	UserAgent string
 	// Timeout limits each request, in addition to a long poll's wait. The default is 30s.
@@ -59,7 +62,7 @@ func New(o Options) (*Client, error) {
 		return nil, err
 	}
 	if o.HTTPClient == nil {
-		transport, err := dial.Transport(o.CAFile, o.Fingerprint)
+		transport, err := dial.Transport(o.CAFile, o.Fingerprint, o.OnKeyRotation)
 		if err != nil {
 			return nil, err
 		}

@@ -26,12 +26,15 @@ type Region struct {
 
 // NewRegion returns a client without contacting the server. If fingerprint is set, the client trusts
 // only that key. Otherwise it trusts the CAs in caFile, or the system CAs if caFile is empty.
-func NewRegion(server, caFile, fingerprint string) (*Region, error) {
+//
+// If the server presents a new key that the pinned one has endorsed, the client trusts that key instead,
+// and calls onKeyRotation, which may be nil.
+func NewRegion(server, caFile, fingerprint string, onKeyRotation func(fingerprint string)) (*Region, error) {
 	u, err := dial.ParseServer(server)
 	if err != nil {
 		return nil, err
 	}
-	transport, err := dial.Transport(caFile, fingerprint)
+	transport, err := dial.Transport(caFile, fingerprint, onKeyRotation)
 	if err != nil {
 		return nil, err
 	}
@@ -41,6 +44,12 @@ func NewRegion(server, caFile, fingerprint string) (*Region, error) {
 	client := New(u.String(), &http.Client{Transport: transport, CheckRedirect: noRedirects})
 	client.http.Peer = "server"
 	return &Region{URL: u, TLS: transport.TLSClientConfig.Clone(), client: client}, nil
+}
+
+// Ping returns an error unless the server responds.
+func (r *Region) Ping(ctx context.Context) error {
+	_, err := r.client.do(ctx, http.MethodGet, "/healthz", nil, nil)
+	return err
 }
 
 // Join adds the host to the region.

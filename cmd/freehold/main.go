@@ -43,6 +43,9 @@ func rootCommand() *cobra.Command {
 		}
 		root.AddCommand(c)
 	}
+	if rotate, _, err := root.Find([]string{"rotate"}); err == nil {
+		rotate.AddCommand(rotateCommands()...)
+	}
 	root.AddCommand(versionCommand())
 	return root
 }

@@ -155,6 +155,8 @@ func oneFile(cmd *cobra.Command, args []string) error {
 type maintenanceConfig struct {
 	server.Storage `koanf:",squash"`
 	PassphraseFile string `koanf:"passphrase-file"`
+	NewKeyFile     string `koanf:"new-key-file"`
+	Force          bool   `koanf:"force"`
 }
 
 func loadMaintenanceConfig(cmd *cobra.Command) (config maintenanceConfig, err error) {

@@ -8,8 +8,15 @@ import (
 	"github.com/spf13/cobra"
 )
 
-func serverCommands() (commands []*cobra.Command) {
-	for _, name := range []string{"init", "server", "dev", "backup", "restore", "reset-password"} {
+func serverCommands() []*cobra.Command {
+	return linuxOnly("init", "server", "dev", "backup", "restore", "reset-password")
+}
+
+func rotateCommands() []*cobra.Command { return linuxOnly("root-key", "tls-key") }
+
+// linuxOnly returns commands that only explain why they are unavailable.
+func linuxOnly(names ...string) (commands []*cobra.Command) {
+	for _, name := range names {
 		commands = append(commands, &cobra.Command{
 			Use: name, Short: "Requires Linux", DisableFlagParsing: true,
 			RunE: func(cmd *cobra.Command, _ []string) error {

@@ -25,7 +25,7 @@ const deletionCheckTimeout = 5 * time.Second
 // wasDeleted reports whether the hub that the node last enrolled with says that the node was deleted.
 // It has to ask, because an agent that was stopped at the time never learned of the deletion.
 func (c *Config) wasDeleted(ctx context.Context, id *Identity, boot Boot) bool {
-	client, err := id.client(c)
+	client, err := id.client(c, nil)
 	if err != nil {
 		return false
 	}

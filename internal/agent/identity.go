@@ -6,6 +6,7 @@ import (
 	"encoding/base64"
 	"errors"
 	"fmt"
+	"log/slog"
 	"slices"
 	"time"
 
@@ -43,10 +44,29 @@ func (i *Identity) publicKey() string {
 	return base64.StdEncoding.EncodeToString(i.Key().Public().(ed25519.PublicKey))
 }
 
-func (i *Identity) client(c *Config) (*agentapi.Client, error) {
+// client returns a client for the node's server. onKeyRotation may be nil.
+func (i *Identity) client(c *Config, onKeyRotation func(fingerprint string)) (*agentapi.Client, error) {
 	return agentapi.New(agentapi.Options{
 		Server: i.Server, CAFile: i.CAFile, Fingerprint: i.Fingerprint, UserAgent: userAgent(c.Version), Timeout: c.Network.Request,
+		OnKeyRotation: onKeyRotation,
 	})
+}
+
+// saveFingerprint pins the server's new key in the stored identity. If that fails, the next boot learns the key again.
+func saveFingerprint(s store.Store, logger *slog.Logger, fingerprint string) {
+	err := s.Update(context.Background(), func(tx store.Tx) error {
+		stored, err := identities.Get(tx, identityName)
+		if err != nil {
+			return err
+		}
+		stored.Spec.Fingerprint = fingerprint
+		return identities.Update(tx, stored)
+	})
+	if err != nil {
+		logger.Warn("failed to save the fingerprint of the hub's new TLS key", "error", err)
+		return
+	}
+	logger.Info("the hub has rotated its TLS key", "fingerprint", fingerprint)
 }
 
 func (i *Identity) sessionRequest(boot Boot, c *Config) agentv1.SessionRequest {

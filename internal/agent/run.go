@@ -137,7 +137,7 @@ const maxRequests = 16
 const reportAfterAdoption = 3 * time.Second
 
 func newAgent(c *Config, core *Core, id *Identity, engines map[hubv1.Engine]engine.Engine) (*agent, error) {
-	client, err := id.client(c)
+	client, err := id.client(c, func(fingerprint string) { saveFingerprint(core.config.Store, c.Logger, fingerprint) })
 	if err != nil {
 		return nil, fmt.Errorf("configure the connection to %s: %w", id.Server, err)
 	}

@@ -31,6 +31,8 @@ type ScheduleConfig struct {
 	// that a server that has lost its data does not delete the backups that it needs.
 	Installation string
 	Interval     time.Duration
+	// NotBefore makes a backup due at once if the newest is older, as after the rotation of a key.
+	NotBefore time.Time
 	// Keep is the number of backups to retain, at least 1.
 	Keep int
 	// Take writes a backup to a temporary file and calls upload with it.
@@ -112,7 +114,7 @@ func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) 
 		}
 	}
 	s.lastSuccess.WithLabelValues().Set(float64(max(newest.Unix(), 0)))
-	if !now.Before(newest.Add(s.config.Interval)) {
+	if !now.Before(newest.Add(s.config.Interval)) || newest.Before(s.config.NotBefore) {
 		key := s.key(now)
 		if err := s.config.Take(ctx, func(file string) error { return s.upload(ctx, key, file) }); err != nil {
 			return newest, fmt.Errorf("take backup %s: %w", key, err)

@@ -73,3 +73,25 @@ func TestSchedule(t *testing.T) {
 		}
 	})
 }
+
+func TestRotationMakesABackupDue(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		blobs := blob.Dir(t.TempDir())
+		run := func(rotatedAt time.Time, want int) {
+			t.Helper()
+			ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+			defer stop()
+			backup.NewSchedule(backup.ScheduleConfig{
+				Blobs: blobs, Interval: time.Hour, Keep: 5, NotBefore: rotatedAt, Logger: slog.New(slog.DiscardHandler), Registry: prometheus.NewRegistry(),
+				Take: func(_ context.Context, upload func(string) error) error { return upload(os.DevNull) },
+			}).Run(ctx)
+			if keys, err := blobs.List(t.Context(), "backups"); err != nil || len(keys) != want {
+				t.Errorf("got %v, %v; want %d backups", keys, err, want)
+			}
+		}
+		run(time.Time{}, 1)
+		rotatedAt := time.Now()
+		run(rotatedAt, 2)
+		run(rotatedAt, 2)
+	})
+}

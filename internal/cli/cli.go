@@ -75,6 +75,7 @@ func Attach(root *cobra.Command, o Options) {
 		verb("restore", "Restore a VM from a backup, or a tenant from an etcd snapshot"),
 		verb("rollback", "Roll back a VM, a stream, a node's configuration or a tenant's state"),
 		withSubcommands(&cobra.Command{Use: "rollout", Short: "Roll out a stream to many nodes"}, hub.RolloutCommands(a.Registry)...),
+		verb("rotate", "Replace a key or a certificate authority"),
 		verb("run", "Run a stream from a configuration file"),
 		verb("scale", "Set the size of a node group"),
 		withSubcommands(a.setCommand(), actions("set")...),

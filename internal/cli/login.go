@@ -132,6 +132,7 @@ func (a *app) login(ctx context.Context, conn config.Context, authenticate func(
 		return err
 	}
 	conn.User, conn.Token = session.User, session.Token
+	conn.Fingerprint = a.CurrentFingerprint(conn.Fingerprint)
 	path, err := config.Path(a.Getenv)
 	if err != nil {
 		return err

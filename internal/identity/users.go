@@ -158,6 +158,19 @@ func afterUserWrite(ctx context.Context, c *userChange) error {
 	return endOtherSessions(ctx, c.Tx, c.Name)
 }
 
+// EndSessions deletes the sessions of all users.
+func EndSessions(tx store.Tx) error {
+	sessions, _, err := Sessions.List(tx, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list sessions: %w", err)
+	}
+	var names []string
+	for _, session := range sessions {
+		names = append(names, session.Name)
+	}
+	return deleteAll(tx, Sessions.Kind.Name, names)
+}
+
 // endOtherSessions deletes a user's sessions, except the caller's.
 func endOtherSessions(ctx context.Context, tx store.Tx, user string) error {
 	current := ""

@@ -99,7 +99,7 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 		return err
 	}
 	balancers := &loadbalancers.Controller{
-		Store: s.Store, Logger: s.Logger, Mesh: s.atlas.mesh, RecordKey: s.rootKey.Key("freehold atlas load balancer key"), OwnerExists: isTenantUID,
+		Store: s.Store, Logger: s.Logger, Mesh: s.atlas.mesh, RecordKey: s.rootKey.PermanentKey("freehold atlas load balancer key"), OwnerExists: isTenantUID,
 	}
 	if err := balancers.Add(s.controllers); err != nil {
 		return err
@@ -177,7 +177,7 @@ func (s *Server) restoreVMs(syncer *hosts.Syncer) error {
 func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller, balancers hosts.Balancers) *hosts.Syncer {
 	return hosts.NewSyncer(hosts.Config{
 		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: machines.Observe, ObserveVolumes: disks.Observe,
-		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.Key("freehold atlas roster key"), Balancers: balancers,
+		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.PermanentKey("freehold atlas roster key"), Balancers: balancers,
 	})
 }
 

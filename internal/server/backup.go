@@ -76,14 +76,17 @@ func Backup(ctx context.Context, st Storage, file, passphrase, version string) (
 	}
 	// The keys stay in memory, so that a crash leaves no copy of them.
 	root, err := st.externalKey()
+	if root == nil && err == nil {
+		root, err = Storage{RootKeyFile: dir.rootKey()}.externalKey()
+	}
 	if err != nil {
 		return nil, err
 	}
-	if root != nil {
-		m.AddBytes(rootKeyName, root.Export())
-	} else if err := m.Add(rootKeyName, dir.rootKey()); err != nil {
-		return nil, err
+	// The key may have been rotated since the snapshot.
+	if err := sqlite.Inspect(ctx, copied.database(), nil, root.Check); err != nil {
+		return nil, fmt.Errorf("%s was not written: %w", file, err)
 	}
+	m.AddBytes(rootKeyName, root.Export())
 	if st.DatabaseURL == "" {
 		err = addCertificate(m, dir)
 	} else {
@@ -138,16 +141,12 @@ func addCertificate(m *backup.Manifest, dir DataDir) error {
 
 // moveTLSKey moves the key that replicas share, if any, from a copy of their database to m.
 func moveTLSKey(tx store.Tx, root *secrets.Root, m *backup.Manifest) error {
-	sealed, err := tx.Blob(tlsKeyBlob)
+	key, err := unsealTLSKey(tx, root)
 	if errors.Is(err, store.ErrNotFound) {
 		return nil
 	}
 	if err != nil {
 		return err
-	}
-	key, err := root.Unseal(sealed, tlsKeyBlob)
-	if err != nil {
-		return fmt.Errorf("unseal %s: %w", tlsKeyBlob, err)
 	}
 	m.AddBytes("tls.key", key)
 	return tx.DeleteBlob(tlsKeyBlob)

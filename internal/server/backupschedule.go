@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"time"
 
 	"freehold.dev/freehold/internal/backup"
 	"freehold.dev/freehold/internal/kernel/secrets"
@@ -34,14 +35,19 @@ func (s *Server) buildBackups(ctx context.Context) error {
 		return err
 	}
 	var installation string
+	var rotatedAt time.Time
 	if err := s.Store.View(ctx, func(r store.Reader) (err error) {
+		if rotatedAt, err = lastRotation(r); err != nil {
+			return err
+		}
 		installation, err = secrets.InstallationID(r)
 		return err
 	}); err != nil {
-		return fmt.Errorf("read installation ID: %w", err)
+		return fmt.Errorf("configure scheduled backups: %w", err)
 	}
 	schedule := backup.NewSchedule(backup.ScheduleConfig{
 		Blobs: blobs, Installation: installation, Interval: c.BackupInterval, Keep: c.BackupKeep, Logger: s.Logger, Registry: s.metrics,
+		NotBefore: rotatedAt,
 		Take: func(ctx context.Context, upload func(file string) error) error {
 			// The name is fixed, so that crashes cannot accumulate files.
 			staging := c.Data.Join("backup.tmp")

@@ -142,7 +142,7 @@ func (s *Server) buildCloud(context.Context) error {
 		return err
 	}
 	c := &s.cloud
-	c.snapshots = &etcdarchive.Archive{Blobs: blobs, DeriveKey: s.rootKey.Key}
+	c.snapshots = &etcdarchive.Archive{Blobs: blobs, DeriveKey: s.rootKey.Key, RetiredKeys: s.rootKey.RetiredKeys}
 	manager := s.controllers
 	if s.config.Hooks.NoCloudControllers {
 		manager = nil

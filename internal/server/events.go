@@ -37,7 +37,7 @@ func (s *Server) buildEvents(context.Context) error {
 	}
 	c := events.Config{
 		Store: s.Store, Log: s.storeKinds(), Kinds: published(s.resources()), Logger: s.Logger, Registry: s.metrics,
-		ServerID: hex.EncodeToString(s.rootKey.Key("freehold event stream")[:8]),
+		ServerID: hex.EncodeToString(s.rootKey.PermanentKey("freehold event stream")[:8]),
 	}
 	if s.config.NATSURL != "" {
 		c.Remote = &events.Remote{URL: s.config.NATSURL, Credentials: s.config.NATSCreds, CA: s.config.NATSCA}

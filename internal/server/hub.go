@@ -76,7 +76,8 @@ func (s *Server) serveHub(mux *http.ServeMux, config rest.Config) ([]*rest.API, 
 	operators := rest.New(mux, hubapi.Configure(config, s.audit.Record))
 	hubapi.Register(operators, s.hubConfig())
 	agents, err := agentapi.New(mux, agentapi.Config{
-		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence, Key: s.rootKey.Key(agentapi.SessionKeyPurpose),
+		Store: s.Store, Ledger: s.hub.ledger, Presence: s.hub.presence,
+		Key: s.rootKey.Key(agentapi.SessionKeyPurpose), RefreshKey: s.rootKey.PermanentKey(agentapi.SessionKeyPurpose),
 		Version: s.config.Version, Logger: s.Logger, Metrics: config.Metrics, Leader: config.Leader,
 		Registry: s.metrics, Audit: s.audit.Record, Leases: s.hub.leases, Values: s.hub.values,
 	})

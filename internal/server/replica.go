@@ -63,6 +63,7 @@ func (s *Server) joinReplicas(ctx context.Context) error {
 	}
 	s.onClose(peers.Close)
 	s.Store = lease.Fence(s.Store)
+	s.workers = append(s.workers, s.watchRootKey)
 	s.replica = &replica{name: name, elector: elector, peers: peers}
 	return nil
 }
@@ -183,6 +184,9 @@ func (s *Server) lead(ctx context.Context, term *lease.Term, listener net.Listen
 	defer cancel()
 	ctx, end := context.WithCancelCause(ctx)
 	defer end(nil)
+	if err := s.Store.View(ctx, s.rootKey.Check); err != nil {
+		return err
+	}
 	leader := s.newAssembly()
 	leader.stepDown = func(cause error) {
 		if s.replica.stepDowns.Allow(term.Epoch()) {

@@ -202,7 +202,8 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 	}
 	s.Identity, err = identity.New(identity.Config{
 		Store: audited(s.Store), Logger: s.Logger, BcryptCost: s.config.Hooks.BcryptCost,
-		SigningKey: s.rootKey.Key("freehold identity signing key"),
+		// A signature alone grants nothing: a token also has a random ID, of which only the hash is stored.
+		SigningKey: s.rootKey.PermanentKey("freehold identity signing key"),
 	})
 	if err != nil {
 		return err

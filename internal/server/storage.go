@@ -12,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/postgres"
+	"freehold.dev/freehold/internal/kernel/store/sqlite"
 	"freehold.dev/freehold/internal/kernel/store/sqlstore"
 )
 
@@ -60,6 +61,14 @@ func (st Storage) checkKey(r store.Reader) error {
 	default:
 		return root.Check(r)
 	}
+}
+
+// matchesDatabase reports whether the database can be read, and the root key belongs to it.
+func (st Storage) matchesDatabase(ctx context.Context) bool {
+	if st.requireDatabase(ctx) != nil { // for PostgreSQL, this checks the key
+		return false
+	}
+	return st.DatabaseURL != "" || sqlite.Inspect(ctx, st.Data.database(), nil, st.checkKey) == nil
 }
 
 // requireDatabase returns an error unless the installation exists. It creates nothing.
@@ -111,7 +120,7 @@ func (st Storage) openRootKey(ctx context.Context, s store.Store) (*secrets.Root
 	if root == nil {
 		return secrets.Open(ctx, s, st.Data.rootKey())
 	}
-	if err := s.View(ctx, root.Check); !errors.Is(err, secrets.ErrUnbound) {
+	if err := s.View(ctx, root.Load); !errors.Is(err, secrets.ErrUnbound) {
 		return root, err
 	}
 	if _, err := os.Stat(st.Data.database()); err == nil && st.DatabaseURL != "" {
@@ -146,25 +155,32 @@ func (s *Server) buildTLS(ctx context.Context) error {
 // shareTLSKey gives this replica the TLS key that all replicas use, so that they have one fingerprint.
 // If the database has no such key yet, it stores this replica's.
 func (s *Server) shareTLSKey(ctx context.Context) error {
-	var sealed []byte
+	var key []byte
 	err := s.Store.Update(ctx, func(tx store.Tx) (err error) {
-		sealed, err = tx.Blob(tlsKeyBlob)
+		key, err = unsealTLSKey(tx, s.rootKey)
 		if !errors.Is(err, store.ErrNotFound) {
 			return err
 		}
-		key, err := pki.ServingKey(string(s.config.Data))
-		if err != nil {
+		if key, err = pki.ServingKey(string(s.config.Data)); err != nil {
 			return err
 		}
-		sealed = s.rootKey.Seal(key, tlsKeyBlob)
-		return tx.PutBlob(tlsKeyBlob, sealed)
+		return tx.PutBlob(tlsKeyBlob, s.rootKey.Seal(key, tlsKeyBlob))
 	})
 	if err != nil {
 		return err
 	}
-	key, err := s.rootKey.Unseal(sealed, tlsKeyBlob)
-	if err != nil {
-		return fmt.Errorf("unseal %s: %w", tlsKeyBlob, err)
-	}
 	return pki.SetServingKey(string(s.config.Data), key)
+}
+
+// unsealTLSKey returns the TLS key that replicas share, or [store.ErrNotFound].
+func unsealTLSKey(r store.Reader, root *secrets.Root) ([]byte, error) {
+	sealed, err := r.Blob(tlsKeyBlob)
+	if err != nil {
+		return nil, err
+	}
+	key, err := root.Unseal(sealed, tlsKeyBlob)
+	if err != nil {
+		return nil, fmt.Errorf("unseal %s: %w", tlsKeyBlob, err)
+	}
+	return key, nil
 }

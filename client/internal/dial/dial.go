@@ -2,7 +2,6 @@
 package dial
 
 import (
-	"bytes"
 	"context"
 	"crypto/sha256"
 	"crypto/tls"
@@ -56,8 +55,11 @@ func IsLoopback(host string) bool {
 
 // Transport returns a copy of the default transport. If fingerprint is set, it trusts only that key
 // or certificate. Otherwise it trusts the CAs in caFile, or the system CAs if caFile is empty.
-func Transport(caFile, fingerprint string) (*http.Transport, error) {
-	trust, err := tlsConfig(caFile, fingerprint)
+//
+// If the server presents a new key that the pinned one has endorsed, the transport pins that key
+// instead, and calls onRotation, which may be nil.
+func Transport(caFile, fingerprint string, onRotation func(fingerprint string)) (*http.Transport, error) {
+	trust, err := tlsConfig(caFile, fingerprint, onRotation)
 	if err != nil {
 		return nil, err
 	}
@@ -66,7 +68,7 @@ func Transport(caFile, fingerprint string) (*http.Transport, error) {
 	return transport, nil
 }
 
-func tlsConfig(caFile, fingerprint string) (*tls.Config, error) {
+func tlsConfig(caFile, fingerprint string, onRotation func(string)) (*tls.Config, error) {
 	t := &tls.Config{MinVersion: tls.VersionTLS12}
 	if caFile != "" {
 		pem, err := os.ReadFile(caFile)
@@ -85,15 +87,7 @@ func tlsConfig(caFile, fingerprint string) (*tls.Config, error) {
 		}
 		// The pin replaces host name and chain verification.
 		t.InsecureSkipVerify = true
-		t.VerifyConnection = func(s tls.ConnectionState) error {
-			leaf := s.PeerCertificates[0]
-			keyHash := sha256.Sum256(leaf.RawSubjectPublicKeyInfo)
-			certificateHash := sha256.Sum256(leaf.Raw)
-			if !bytes.Equal(keyHash[:], want) && !bytes.Equal(certificateHash[:], want) {
-				return &FingerprintError{Want: hex.EncodeToString(want), Got: hex.EncodeToString(keyHash[:])}
-			}
-			return nil
-		}
+		t.VerifyConnection = (&pin{digest: want, onRotation: onRotation}).verify
 	}
 	return t, nil
 }

@@ -193,7 +193,11 @@ func (s *Service) settle(ctx context.Context, b *atlas.Backup) error {
 	case !errors.Is(err, repository.ErrNotFound):
 		return err
 	}
-	if err := s.freeSpace(ctx, s.keys.own, idOf(b), nil); err != nil {
+	repo, err := s.keys.repositoryOf(ctx, b)
+	if err != nil {
+		return err
+	}
+	if err := s.freeSpace(ctx, repo, idOf(b), nil); err != nil {
 		return err
 	}
 	return s.edit(ctx, b, func(b *atlas.Backup) { b.Status.Location = "" })

@@ -67,7 +67,7 @@ func (s *Service) discover(ctx context.Context, _ string) (reconcile.Result, err
 	}
 	// The server is unhealthy while backups that it lists, or that it was given a key for, are out of reach.
 	known, listErr := view(ctx, s.cfg.Store, hasBackups)
-	if listErr == nil && !known && len(repositories) == 1 {
+	if listErr == nil && !known && len(repositories) == len(s.keys.ownKeys()) {
 		err = reconcile.Expected(err)
 	}
 	return reconcile.Result{}, fmt.Errorf("look for VM backups in the blob store: %w", err)
@@ -113,7 +113,7 @@ func (s *Service) scan(ctx context.Context, repo *repository.Repository) error {
 	unknown := maps.Clone(listed)
 	for _, b := range records {
 		delete(unknown, idOf(b))
-		belongs := isIn(repo, b) || (repo == s.keys.own && s.keys.owns(b))
+		belongs := isIn(repo, b) || (repo == s.keys.own && s.keys.isCurrent(b))
 		if belongs && !b.Deleting() {
 			err = cmp.Or(err, ignoreDeleted(s.compare(ctx, repo, b, listed[idOf(b)])))
 		}
@@ -190,7 +190,7 @@ func (s *Service) adopt(ctx context.Context, repo *repository.Repository, id rep
 		if err := atlas.Backups.Create(tx, &b); err != nil {
 			return fmt.Errorf("create backup %s: %w", b.Name, err)
 		}
-		if repo != s.keys.own {
+		if !s.keys.isOwn(repo) {
 			return nil
 		}
 		return atlas.KeepBackups(tx, id.Series) // the database has evidently lost writes

@@ -15,12 +15,14 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/backups/repository"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // Root is the server's root secret.
 type Root interface {
 	Key(use string) []byte
+	RetiredKeys(use string) [][]byte
 	Seal(plain []byte, purpose string) []byte
 	Unseal(sealed []byte, purpose string) ([]byte, error)
 }
@@ -29,6 +31,7 @@ const (
 	// keysBlob holds the sealed keys of other servers, one on each line.
 	keysBlob = "atlas/backup-keys"
 	maxKeys  = 100
+	keyUse   = "freehold vm backup identity"
 )
 
 // keyring holds one repository for each key.
@@ -37,18 +40,42 @@ type keyring struct {
 	// ownKey encrypts new backups, which are written to own.
 	ownKey string
 	own    *repository.Repository
+	// retiredKeys are the keys that this server had before its root key was rotated, and retired are their repositories.
+	retiredKeys []string
+	retired     []*repository.Repository
 
 	mu     sync.Mutex
 	others map[string]*repository.Repository
 }
 
 func newKeyring(cfg Config) (*keyring, error) {
-	key := encodeIdentity(cfg.Root.Key("freehold vm backup identity"))
+	key := encodeIdentity(cfg.Root.Key(keyUse))
 	own, err := repository.Open(cfg.Blobs, key)
 	if err != nil {
 		return nil, fmt.Errorf("open the repository of VM backups: %w", err)
 	}
-	return &keyring{cfg: cfg, ownKey: key, own: own, others: map[string]*repository.Repository{}}, nil
+	k := &keyring{cfg: cfg, ownKey: key, own: own, others: map[string]*repository.Repository{}}
+	for _, secret := range cfg.Root.RetiredKeys(keyUse) {
+		key := encodeIdentity(secret)
+		repo, err := repository.Open(cfg.Blobs, key)
+		if err != nil {
+			return nil, fmt.Errorf("open the repository of a retired key: %w", err)
+		}
+		k.retiredKeys = append(k.retiredKeys, key)
+		k.retired = append(k.retired, repo)
+	}
+	return k, nil
+}
+
+// Reseal reseals the keys of other servers; see [secrets.Root.Rotate].
+func Reseal(tx store.Tx, reseal secrets.Resealer) error { return reseal.Blob(tx, keysBlob, keysBlob) }
+
+// ownKeys returns this server's keys, starting with the current one.
+func (k *keyring) ownKeys() []string { return append([]string{k.ownKey}, k.retiredKeys...) }
+
+// isOwn reports whether repo is that of one of this server's keys.
+func (k *keyring) isOwn(repo *repository.Repository) bool {
+	return repo == k.own || slices.Contains(k.retired, repo)
 }
 
 // added returns the keys of other servers.
@@ -64,7 +91,9 @@ func (k *keyring) added(r store.Reader) ([]string, error) {
 	if err != nil {
 		return nil, fmt.Errorf("unseal the backup keys: %w", err)
 	}
-	return strings.Fields(string(plain)), nil
+	// A restored server may have been given the key of a later root key, and then that root key itself.
+	own := k.ownKeys()
+	return slices.DeleteFunc(strings.Fields(string(plain)), func(key string) bool { return slices.Contains(own, key) }), nil
 }
 
 // add stores those of keys that are new. It returns all keys, starting with this server's.
@@ -73,7 +102,8 @@ func (k *keyring) add(tx store.Tx, keys []string) ([]string, error) {
 	if err != nil {
 		return nil, err
 	}
-	all := append([]string{k.ownKey}, added...)
+	own := k.ownKeys()
+	all := slices.Concat(own, added)
 	if len(keys) == 0 {
 		return all, nil
 	}
@@ -90,7 +120,7 @@ func (k *keyring) add(tx store.Tx, keys []string) ([]string, error) {
 			return nil, resource.Invalid(field.TooMany(path, len(all), maxKeys))
 		}
 	}
-	return all, tx.PutBlob(keysBlob, k.cfg.Root.Seal([]byte(strings.Join(all[1:], "\n")), keysBlob))
+	return all, tx.PutBlob(keysBlob, k.cfg.Root.Seal([]byte(strings.Join(all[len(own):], "\n")), keysBlob))
 }
 
 // repositories returns the repositories of all keys, starting with this server's.
@@ -101,7 +131,7 @@ func (k *keyring) repositories(ctx context.Context) ([]*repository.Repository, e
 	}
 	k.mu.Lock()
 	defer k.mu.Unlock()
-	all := []*repository.Repository{k.own}
+	all := append([]*repository.Repository{k.own}, k.retired...)
 	for _, key := range keys {
 		if k.others[key] == nil {
 			if k.others[key], err = repository.Open(k.cfg.Blobs, key); err != nil {
@@ -115,7 +145,7 @@ func (k *keyring) repositories(ctx context.Context) ([]*repository.Repository, e
 
 // repositoryOf returns the repository that has b, or will have it.
 func (k *keyring) repositoryOf(ctx context.Context, b *atlas.Backup) (*repository.Repository, error) {
-	if k.owns(b) {
+	if k.isCurrent(b) {
 		return k.own, nil
 	}
 	all, err := k.repositories(ctx)
@@ -130,8 +160,13 @@ func (k *keyring) repositoryOf(ctx context.Context, b *atlas.Backup) (*repositor
 	return nil, fmt.Errorf("the server has no key for %s", b.Status.Location)
 }
 
-// owns reports whether b is under this server's key.
-func (k *keyring) owns(b *atlas.Backup) bool { return b.Status.Location == "" || isIn(k.own, b) }
+// isCurrent reports whether b is under the key that encrypts new backups.
+func (k *keyring) isCurrent(b *atlas.Backup) bool { return b.Status.Location == "" || isIn(k.own, b) }
+
+// owns reports whether b is under one of this server's keys.
+func (k *keyring) owns(b *atlas.Backup) bool {
+	return k.isCurrent(b) || slices.ContainsFunc(k.retired, func(repo *repository.Repository) bool { return isIn(repo, b) })
+}
 
 func isIn(repo *repository.Repository, b *atlas.Backup) bool {
 	_, ok := repo.ParseLocation(b.Status.Location)

@@ -126,7 +126,7 @@ func (s *Service) openParent(ctx context.Context, b *atlas.Backup) (*reader, err
 	if err != nil {
 		return nil, err
 	}
-	parent := all.filter(s.keys.owns).until(time.Now()).latest(wasStored)
+	parent := all.filter(s.keys.isCurrent).until(time.Now()).latest(wasStored)
 	if parent == nil || !isGood(parent) || isSuspect(parent) || staysUnreadable(parent, time.Now()) {
 		return nil, nil
 	}

@@ -15,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -49,6 +50,28 @@ func clientOf(p *atlas.StoragePool, sealer Sealer) (ceph.Client, error) {
 		return ceph.Client{}, fmt.Errorf("decrypt the key of storage pool %s: %w", p.Name, err)
 	}
 	return ceph.Client{Monitors: monitorsOf(spec), Pool: spec.Pool, User: spec.User, Key: string(key)}, nil
+}
+
+// Reseal reseals the keys of the Ceph pools; see [secrets.Root.Rotate].
+func Reseal(tx store.Tx, reseal secrets.Resealer) error {
+	all, _, err := atlas.StoragePools.List(tx, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list storage pools: %w", err)
+	}
+	for _, p := range all {
+		if p.Spec.Ceph == nil {
+			continue
+		}
+		spec := *p.Spec.Ceph
+		if spec.Key, err = reseal.Base64(spec.Key, sealPurpose(p)); err != nil {
+			return err
+		}
+		p.Spec.Ceph = &spec
+		if err := atlas.StoragePools.Update(tx, p); err != nil {
+			return fmt.Errorf("update storage pool %s: %w", p.Name, err)
+		}
+	}
+	return nil
 }
 
 // monitorsOf returns the monitors as IP:PORT.

@@ -201,3 +201,24 @@ func (s *Service) OwningVM(r store.Reader, name string) (*atlas.VM, error) {
 	}
 	return vm, nil
 }
+
+// Unenrolled returns the names of the VMs that have a node, but whose agent has not enrolled yet.
+func (s *Service) Unenrolled(r store.Reader) (names []string, _ error) {
+	vms, _, err := atlas.VMs.List(r, store.Query{})
+	if err != nil {
+		return nil, fmt.Errorf("list VMs: %w", err)
+	}
+	for _, vm := range vms {
+		if !vm.Spec.StreamNode || vm.Deleting() {
+			continue
+		}
+		node, err := s.Nodes.Get(r, vm.Name)
+		if err != nil {
+			return nil, fmt.Errorf("get the node of VM %s: %w", vm.Name, err)
+		}
+		if node != nil && !node.Enrolled && node.Annotations[annotationOwner] == ownerOf(vm) {
+			names = append(names, vm.Name)
+		}
+	}
+	return names, nil
+}

@@ -11,6 +11,7 @@ import (
 	"net/http"
 	"os"
 	"slices"
+	"sync"
 	"time"
 
 	"github.com/spf13/cobra"
@@ -47,6 +48,8 @@ type Env struct {
 	inputConsumed bool
 	// accepted holds the consequences that the user has confirmed.
 	accepted map[meta.Consequence]bool
+	// rotated maps each fingerprint that a server has replaced to the new one. Handshakes write it concurrently.
+	rotated sync.Map
 }
 
 // NewEnv applies the defaults to o.
@@ -128,7 +131,7 @@ func (e *Env) Connection() (config.Context, error) {
 		conn.CertificateAuthority = e.Flags.CertificateAuthority
 		conn.Fingerprint = ""
 	}
-	conn.Fingerprint = cmp.Or(e.Flags.Fingerprint, conn.Fingerprint)
+	conn.Fingerprint = e.CurrentFingerprint(cmp.Or(e.Flags.Fingerprint, conn.Fingerprint))
 	if conn.Server == "" {
 		return conn, ErrNoServer
 	}
@@ -183,8 +186,40 @@ func (e *Env) ClientFor(conn config.Context) (*client.Client, error) {
 	return client.New(client.Config{
 		Server: conn.Server, Token: conn.Token, CAFile: conn.CertificateAuthority, Fingerprint: conn.Fingerprint,
 		UserAgent: "freehold/" + cmp.Or(e.Version, "dev"), Timeout: e.RequestTimeout, HTTPClient: e.HTTPClient,
-		Warn: func(text string) { e.Notef("Warning: %s\n", text) },
+		Warn:          func(text string) { e.Notef("Warning: %s\n", text) },
+		OnKeyRotation: func(fingerprint string) { e.repin(conn, fingerprint) },
 	})
+}
+
+// CurrentFingerprint returns the fingerprint that a client of e has pinned in place of the given one, or else that one.
+func (e *Env) CurrentFingerprint(fingerprint string) string {
+	if current, ok := e.rotated.Load(fingerprint); ok {
+		return current.(string)
+	}
+	return fingerprint
+}
+
+// repin replaces the fingerprint of conn in the user's contexts, after the server has rotated its key.
+func (e *Env) repin(conn config.Context, fingerprint string) {
+	e.Notef("The key of %s was rotated. Its new fingerprint is %s\n", conn.Server, fingerprint)
+	e.rotated.Store(conn.Fingerprint, fingerprint)
+	isStale := func(c config.Context) bool {
+		return sameServer(c.Server, conn.Server) && c.Fingerprint == conn.Fingerprint
+	}
+	if cfg, err := e.LoadConfig(); err != nil || !slices.ContainsFunc(cfg.Contexts, isStale) {
+		return // the fingerprint came from a flag
+	}
+	err := e.EditConfig(func(cfg *config.Config) error {
+		for i, c := range cfg.Contexts {
+			if isStale(c) {
+				cfg.Contexts[i].Fingerprint = fingerprint
+			}
+		}
+		return nil
+	})
+	if err != nil {
+		e.Notef("Warning: the old key stays trusted, because the new fingerprint cannot be saved: %v\n", err)
+	}
 }
 
 // WithClient adapts run to [cobra.Command.RunE].

@@ -43,3 +43,21 @@ func HoldsJSON(blob string) bool {
 	isState := strings.HasPrefix(blob, record.Prefix) && strings.Contains(blob, "/states/")
 	return isState || record.IsBlob(blob)
 }
+
+// Reseal reseals the tenants' state passphrases; see [secrets.Root.Rotate].
+func Reseal(tx store.Tx, reseal secrets.Resealer) error {
+	blobs, err := tx.Blobs(record.Prefix)
+	if err != nil {
+		return fmt.Errorf("list the tenants' state keys: %w", err)
+	}
+	for _, info := range blobs {
+		uid, _, _ := strings.Cut(strings.TrimPrefix(info.Name, record.Prefix), "/")
+		if info.Name != blobName(uid, "key") {
+			continue
+		}
+		if err := reseal.Blob(tx, info.Name, uid); err != nil {
+			return fmt.Errorf("reseal a tenant's state key: %w", err)
+		}
+	}
+	return nil
+}

@@ -29,15 +29,32 @@ type Archive struct {
 	Blobs blob.Store
 	// DeriveKey derives a secret from the server's root key.
 	DeriveKey func(use string) []byte
+	// RetiredKeys, if set, returns what DeriveKey returned before each rotation of the root key.
+	RetiredKeys func(use string) [][]byte
 }
 
-func (a *Archive) passphrase(key string) string {
-	return hex.EncodeToString(a.DeriveKey("etcd snapshot " + key))
+func keyUse(key string) string { return "etcd snapshot " + key }
+
+// identities returns the keys that may have encrypted a snapshot.
+func (a *Archive) identities(key string) (identities []age.Identity, _ error) {
+	secrets := [][]byte{a.DeriveKey(keyUse(key))}
+	if a.RetiredKeys != nil {
+		secrets = append(secrets, a.RetiredKeys(keyUse(key))...)
+	}
+	for _, secret := range secrets {
+		identity, err := age.NewScryptIdentity(hex.EncodeToString(secret))
+		if err != nil {
+			return nil, fmt.Errorf("derive the key of snapshot %s: %w", key, err)
+		}
+		identity.SetMaxWorkFactor(workFactor)
+		identities = append(identities, identity)
+	}
+	return identities, nil
 }
 
 // Put stores a snapshot. It stores nothing unless the snapshot is complete.
 func (a *Archive) Put(ctx context.Context, key string, snapshot io.Reader) error {
-	recipient, err := age.NewScryptRecipient(a.passphrase(key))
+	recipient, err := age.NewScryptRecipient(hex.EncodeToString(a.DeriveKey(keyUse(key))))
 	if err != nil {
 		return fmt.Errorf("derive the key of snapshot %s: %w", key, err)
 	}
@@ -52,17 +69,16 @@ func (a *Archive) Put(ctx context.Context, key string, snapshot io.Reader) error
 // Open returns a decrypted snapshot, which the caller must close, or [blob.ErrNotFound]. Reading
 // ends with io.EOF only if the snapshot is intact.
 func (a *Archive) Open(ctx context.Context, key string) (io.ReadCloser, error) {
-	identity, err := age.NewScryptIdentity(a.passphrase(key))
+	identities, err := a.identities(key)
 	if err != nil {
-		return nil, fmt.Errorf("derive the key of snapshot %s: %w", key, err)
+		return nil, err
 	}
-	identity.SetMaxWorkFactor(workFactor)
 	body, err := a.Blobs.Get(ctx, key)
 	if err != nil {
 		return nil, err
 	}
 	d := &decrypter{source: source{r: body}, Closer: body}
-	plain, err := age.Decrypt(&d.source, identity)
+	plain, err := age.Decrypt(&d.source, identities...)
 	if err != nil {
 		return nil, errors.Join(d.explain(err), body.Close())
 	}
@@ -114,6 +130,8 @@ func (d *decrypter) explain(err error) error {
 		return fmt.Errorf("read the snapshot: %w", d.source.err)
 	case errors.Is(err, ErrCorrupt):
 		return err
+	case errors.As(err, new(*age.NoIdentityMatchError)):
+		return fmt.Errorf("%w, or it was encrypted with a root key that this database has never had", ErrCorrupt)
 	}
 	return fmt.Errorf("%w: %s", ErrCorrupt, err.Error())
 }

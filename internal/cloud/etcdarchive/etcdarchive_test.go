@@ -43,6 +43,14 @@ func TestArchive(t *testing.T) {
 	if _, err := a.Copy(ctx, &got, "good"); err != nil || !bytes.Equal(got.Bytes(), snapshot) {
 		t.Fatalf("read %d of %d bytes: %v", got.Len(), len(snapshot), err)
 	}
+	rotated := &Archive{Blobs: a.Blobs, DeriveKey: func(string) []byte { return []byte("new") }}
+	if _, err := rotated.Copy(ctx, io.Discard, "good"); err == nil {
+		t.Error("another key decrypts the snapshot")
+	}
+	rotated.RetiredKeys = func(use string) [][]byte { return [][]byte{[]byte("intermediate"), a.DeriveKey(use)} }
+	if _, err := rotated.Copy(ctx, io.Discard, "good"); err != nil {
+		t.Errorf("after two rotations: %v", err)
+	}
 	stored, _ := os.ReadFile(filepath.Join(dir, "good"))
 	if bytes.Contains(stored, []byte("a secret")) {
 		t.Error("the blob is not encrypted")

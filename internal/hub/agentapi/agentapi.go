@@ -42,10 +42,13 @@ type Config struct {
 	Leases *lease.Keeper
 	// Values is required if the store has secrets.
 	Values *fleet.Values
-	// Key is the 32-byte key that signs tokens.
-	Key     []byte
-	Version string
-	Logger  *slog.Logger
+	// Key is the 32-byte key that signs session tokens and challenges.
+	Key []byte
+	// RefreshKey signs refresh credentials, and defaults to Key. It must never change. That is safe, because
+	// a refresh credential is useless without the node's private key.
+	RefreshKey []byte
+	Version    string
+	Logger     *slog.Logger
 	// Metrics, if set, records HTTP request metrics.
 	Metrics *rest.Metrics
 	// Leader is as in [rest.Config].
@@ -81,7 +84,10 @@ func New(mux *http.ServeMux, c Config) (*rest.API, error) {
 		c.Leases = lease.New(c.Now)
 	}
 	c.Values = cmp.Or(c.Values, &fleet.Values{})
-	s := &service{Config: c, tokens: newTokens(c.Key, c.Now), failures: c.Limits.newLimiter(c.Now)}
+	if c.RefreshKey == nil {
+		c.RefreshKey = c.Key
+	}
+	s := &service{Config: c, tokens: newTokens(c.Key, c.RefreshKey, c.Now), failures: c.Limits.newLimiter(c.Now)}
 	s.budget = ratelimit.New[string](cmp.Or(c.WriteBurst, budgetBurst), budgetRefill, c.Now)
 	var err error
 	if s.metrics, err = newMetrics(c.Registry); err != nil {

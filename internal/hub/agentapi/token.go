@@ -45,26 +45,26 @@ func (c *claims) boot() hub.Boot { return hub.Boot{ID: c.BootID, Seq: c.BootSeq}
 
 // tokens issues and verifies stateless tokens and challenges.
 type tokens struct {
-	key              []byte
+	key, refreshKey  []byte
 	now              func() time.Time
 	session, refresh *jwt.Parser
 }
 
-func newTokens(key []byte, now func() time.Time) *tokens {
+func newTokens(key, refreshKey []byte, now func() time.Time) *tokens {
 	parser := func(audience string) *jwt.Parser {
 		return jwt.NewParser(
 			jwt.WithValidMethods([]string{jwt.SigningMethodHS256.Alg()}), jwt.WithIssuer(issuer), jwt.WithAudience(audience),
 			jwt.WithExpirationRequired(), jwt.WithStrictDecoding(), jwt.WithTimeFunc(now))
 	}
-	return &tokens{key: key, now: now, session: parser(audienceSession), refresh: parser(audienceRefresh)}
+	return &tokens{key: key, refreshKey: refreshKey, now: now, session: parser(audienceSession), refresh: parser(audienceRefresh)}
 }
 
-func (t *tokens) sign(c claims, audience string, ttl time.Duration) (string, time.Time, error) {
+func (t *tokens) sign(c claims, key []byte, audience string, ttl time.Duration) (string, time.Time, error) {
 	now := t.now().UTC().Truncate(time.Second)
 	c.Issuer, c.Audience = issuer, jwt.ClaimStrings{audience}
 	c.IssuedAt = jwt.NewNumericDate(now)
 	c.ExpiresAt = jwt.NewNumericDate(now.Add(ttl))
-	text, err := jwt.NewWithClaims(jwt.SigningMethodHS256, c).SignedString(t.key)
+	text, err := jwt.NewWithClaims(jwt.SigningMethodHS256, c).SignedString(key)
 	if err != nil {
 		return "", time.Time{}, fmt.Errorf("sign token for node %q: %w", c.Subject, err)
 	}
@@ -74,7 +74,7 @@ func (t *tokens) sign(c claims, audience string, ttl time.Duration) (string, tim
 func (t *tokens) newSession(node, uid, credential string, boot hub.Boot) (agentv1.Session, error) {
 	c := claims{NodeUID: uid, Credential: credential, BootID: boot.ID, BootSeq: boot.Seq}
 	c.Subject = node
-	text, expires, err := t.sign(c, audienceSession, hub.SessionTTL)
+	text, expires, err := t.sign(c, t.key, audienceSession, hub.SessionTTL)
 	if err != nil {
 		return agentv1.Session{}, err
 	}
@@ -84,16 +84,16 @@ func (t *tokens) newSession(node, uid, credential string, boot hub.Boot) (agentv
 func (t *tokens) newRefresh(node, uid, credential string) (string, error) {
 	c := claims{NodeUID: uid, Credential: credential}
 	c.Subject = node
-	text, _, err := t.sign(c, audienceRefresh, refreshTTL)
+	text, _, err := t.sign(c, t.refreshKey, audienceRefresh, refreshTTL)
 	return text, err
 }
 
-func (t *tokens) parse(parser *jwt.Parser, text string) (*claims, error) {
+func (t *tokens) parse(parser *jwt.Parser, key []byte, text string) (*claims, error) {
 	if text == "" || len(text) > maxToken {
 		return nil, jwt.ErrTokenMalformed
 	}
 	var c claims
-	if _, err := parser.ParseWithClaims(text, &c, func(*jwt.Token) (any, error) { return t.key, nil }); err != nil {
+	if _, err := parser.ParseWithClaims(text, &c, func(*jwt.Token) (any, error) { return key, nil }); err != nil {
 		return nil, err
 	}
 	if c.Subject == "" || c.NodeUID == "" || c.Credential == "" {
@@ -103,7 +103,7 @@ func (t *tokens) parse(parser *jwt.Parser, text string) (*claims, error) {
 }
 
 func (t *tokens) verifySession(text string) (*claims, error) {
-	c, err := t.parse(t.session, text)
+	c, err := t.parse(t.session, t.key, text)
 	switch {
 	case errors.Is(err, jwt.ErrTokenExpired):
 		return nil, problem.New(http.StatusUnauthorized, agentv1.CodeSessionExpired, "session expired; renew it with POST "+Prefix+"/session", nil)
@@ -114,7 +114,7 @@ func (t *tokens) verifySession(text string) (*claims, error) {
 }
 
 func (t *tokens) verifyRefresh(text string) (*claims, *rest.Problem) {
-	c, err := t.parse(t.refresh, text)
+	c, err := t.parse(t.refresh, t.refreshKey, text)
 	if err != nil {
 		return nil, unauthorized("invalid refresh credential; enroll the node again with a new enrollment token")
 	}

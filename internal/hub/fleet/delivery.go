@@ -13,6 +13,7 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/hub"
 	"freehold.dev/freehold/internal/hub/ledger"
+	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -54,6 +55,44 @@ func (v *Values) unseal(kind hubv1.ValueKind, stored *storedValue) (string, erro
 		return "", fmt.Errorf("decrypt secret %q: %w", stored.Name, err)
 	}
 	return string(plain), nil
+}
+
+// Reseal reseals the secrets, including the earlier values that some nodes still get; see
+// [secrets.Root.Rotate]. Their versions stay the same, so nodes notice nothing.
+func Reseal(tx store.Tx, reseal secrets.Resealer) error {
+	values := storage(hubv1.KindSecret)
+	all, _, err := values.List(tx, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list secrets: %w", err)
+	}
+	for _, stored := range all {
+		resealSpec := func(spec *hubv1.FleetValueSpec) error {
+			value, err := reseal.Base64(*spec.Value, sealPurpose+stored.Name)
+			spec.Value = &value
+			return err
+		}
+		if err := resealSpec(&stored.Spec); err != nil {
+			return err
+		}
+		if err := values.Update(tx, stored); err != nil {
+			return fmt.Errorf("update secret %q: %w", stored.Name, err)
+		}
+		key := holdBlob(hubv1.KindSecret, stored.Name)
+		h, err := loadBlob[hold](tx, key)
+		if err != nil {
+			return err
+		}
+		if h == nil || h.Earlier == nil {
+			continue
+		}
+		if err := resealSpec(&h.Earlier.Spec); err != nil {
+			return err
+		}
+		if err := putAndInvalidate(tx, key, h); err != nil {
+			return err
+		}
+	}
+	return nil
 }
 
 // plan holds the changes that a node must make.

@@ -12,6 +12,7 @@ import (
 	"strings"
 	"time"
 
+	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -123,6 +124,32 @@ func (r Records) Save(tx store.Tx, req *Request, resp *Response, now time.Time) 
 	}
 	_, err = tx.Append(table, scope, data)
 	return err
+}
+
+// Reseal reseals the stored responses; see [secrets.Root.Rotate]. Rows cannot be changed, so it appends
+// copies in the same order and deletes the originals.
+func Reseal(tx store.Tx, reseal secrets.Resealer) error {
+	rows, err := tx.Scan(table, store.Scan{})
+	if err != nil || len(rows) == 0 {
+		return err
+	}
+	for _, row := range rows {
+		var rec record
+		if err := json.Unmarshal(row.Data, &rec); err != nil {
+			return fmt.Errorf("decode idempotency record: %w", err)
+		}
+		if rec.Sealed, err = reseal(rec.Sealed, purpose+row.Key); err != nil {
+			return err
+		}
+		data, err := json.Marshal(rec)
+		if err != nil {
+			return fmt.Errorf("encode idempotency record: %w", err)
+		}
+		if _, err := tx.Append(table, row.Key, data); err != nil {
+			return fmt.Errorf("store idempotency record: %w", err)
+		}
+	}
+	return tx.Trim(table, "", rows[len(rows)-1].ID+1)
 }
 
 // Trim deletes expired responses.

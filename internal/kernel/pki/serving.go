@@ -79,7 +79,11 @@ func coversHosts(c *x509.Certificate, hosts []string) bool {
 
 // selfSign issues a certificate for the existing key, generating one if needed.
 func selfSign(dir string, hosts []string, now time.Time) error {
-	key, err := servingKey(filepath.Join(dir, "tls.key"))
+	keyPEM, err := ServingKey(dir)
+	if err != nil {
+		return err
+	}
+	key, err := parseKey(keyPEM)
 	if err != nil {
 		return err
 	}
@@ -93,22 +97,28 @@ func selfSign(dir string, hosts []string, now time.Time) error {
 	if err != nil {
 		return fmt.Errorf("create server certificate: %w", err)
 	}
-	pair, err := encode(der, key)
-	if err != nil {
-		return err
-	}
-	return writePair(dir, "tls", pair)
+	return writePair(dir, "tls", Pair{Certificate: append(encodeCertificate(der), endorsements(keyPEM)...), Key: keyPEM})
 }
 
 // ServingKey returns the PEM key that [SelfSignedServingCert] uses in dir, or a new one if there is
-// none. It writes nothing.
+// none. It writes nothing. After [RotateServingKey], certificates follow the key.
 func ServingKey(dir string) ([]byte, error) {
-	key, err := servingKey(filepath.Join(dir, "tls.key"))
+	path := filepath.Join(dir, "tls.key")
+	data, err := os.ReadFile(path)
+	if errors.Is(err, fs.ErrNotExist) {
+		key, err := ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
+		if err != nil {
+			return nil, fmt.Errorf("generate a key: %w", err)
+		}
+		return encodeKey(key)
+	}
 	if err != nil {
 		return nil, err
 	}
-	pair, err := encode(nil, key)
-	return pair.Key, err
+	if _, err := parseKey(data); err != nil {
+		return nil, fmt.Errorf("read %s: %w; restore it from a backup, or delete it and give clients the new fingerprint", path, err)
+	}
+	return data, nil
 }
 
 // SetServingKey makes [SelfSignedServingCert] use the PEM key in dir. If dir has a different key,
@@ -121,22 +131,11 @@ func SetServingKey(dir string, key []byte) error {
 	if err := os.Remove(filepath.Join(dir, "tls.crt")); err != nil && !errors.Is(err, fs.ErrNotExist) {
 		return fmt.Errorf("remove certificate of previous key: %w", err)
 	}
+	// A power loss must not leave the new key with the old certificate.
+	if err := atomicfile.SyncDir(dir); err != nil {
+		return err
+	}
 	return atomicfile.Write(path, key, 0o600)
-}
-
-func servingKey(path string) (*ecdsa.PrivateKey, error) {
-	data, err := os.ReadFile(path)
-	if errors.Is(err, fs.ErrNotExist) {
-		return ecdsa.GenerateKey(elliptic.P256(), rand.Reader)
-	}
-	if err != nil {
-		return nil, err
-	}
-	key, err := parseKey(data)
-	if err != nil {
-		return nil, fmt.Errorf("read %s: %w; restore it from a backup, or delete it and give clients the new fingerprint", path, err)
-	}
-	return key, nil
 }
 
 func (s *ServingCert) read() error {

@@ -6,7 +6,6 @@ import (
 	"crypto/aes"
 	"crypto/cipher"
 	"crypto/hkdf"
-	"crypto/rand"
 	"crypto/sha256"
 	"crypto/subtle"
 	"encoding/base64"
@@ -14,16 +13,16 @@ import (
 	"errors"
 	"fmt"
 	"os"
-	"path/filepath"
 	"strings"
 
-	"freehold.dev/freehold/internal/kernel/atomicfile"
-	"freehold.dev/freehold/internal/kernel/fspath"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // ErrMismatch means that the root secret is missing, malformed or not the database's.
 var ErrMismatch = errors.New("root secret does not match the database")
+
+// ErrWrongKey means that a secret from [Parse] is not the database's.
+var ErrWrongKey = errors.New("is not the root key of this database")
 
 // ErrUnbound means that the database has no root secret yet.
 var ErrUnbound = errors.New("the database has not been set up by a server")
@@ -34,6 +33,8 @@ const (
 	// unseal this blob. Both constants are part of the stored format.
 	checkBlob    = "system/root-key-check"
 	checkPurpose = "root"
+	// stagedSuffix marks the file of a secret that the database may not have recorded yet.
+	stagedSuffix = ".new"
 )
 
 // Root derives keys from the root secret and seals values.
@@ -42,6 +43,8 @@ type Root struct {
 	aead   cipher.AEAD
 	// source names where a secret from [Parse] came from.
 	source string
+	// retired holds the secrets that rotations have replaced, newest first.
+	retired []*Root
 }
 
 // Parse returns the root secret in text, which is in base64 or hexadecimal. source says where
@@ -58,7 +61,7 @@ func Parse(source string, text []byte) (*Root, error) {
 	return root, nil
 }
 
-// Check returns an error unless r is the root secret of the database. The error is ErrUnbound if the
+// Check returns ErrWrongKey unless r is the root secret of the database, or ErrUnbound if the
 // database has no root secret yet.
 func (r *Root) Check(db store.Reader) error {
 	sealed, err := readCheck(db)
@@ -68,15 +71,15 @@ func (r *Root) Check(db store.Reader) error {
 	if sealed == nil {
 		return ErrUnbound
 	}
-	if _, err := r.Unseal(sealed, checkPurpose); err != nil {
-		return fmt.Errorf("%s is not the root key of this database: use the key with which the installation was created", r.source)
+	if _, err := r.aead.Open(nil, nil, sealed, []byte(checkPurpose)); err != nil { // a retired secret must not match
+		return fmt.Errorf("%s %w: use the key with which the installation was created or, if that was rotated, the new one", r.source, ErrWrongKey)
 	}
 	return nil
 }
 
-// Bind is like Check, but makes r the root secret of a database that has none.
+// Bind is like [Root.Load], but makes r the root secret of a database that has none.
 func (r *Root) Bind(tx store.Tx) error {
-	if err := r.Check(tx); !errors.Is(err, ErrUnbound) {
+	if err := r.Load(tx); !errors.Is(err, ErrUnbound) {
 		return err
 	}
 	return tx.PutBlob(checkBlob, r.Seal([]byte("freehold"), checkPurpose))
@@ -95,7 +98,8 @@ func (r *Root) Export() []byte { return append(hex.AppendEncode(nil, r.secret), 
 // returns ErrMismatch if the file does not match the database.
 //
 // A new secret is moved to path only after the database has recorded it. A file without a record
-// therefore means that the database was replaced, never that a first start was interrupted.
+// therefore means that the database was replaced, never that a first start was interrupted. Open also
+// completes that move after a rotation.
 func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	var sealed []byte
 	err := s.View(ctx, func(r store.Reader) (err error) {
@@ -105,10 +109,13 @@ func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	if err != nil {
 		return nil, err
 	}
-	if _, err := os.Stat(path); errors.Is(err, os.ErrNotExist) {
-		if sealed, err = install(ctx, s, path, sealed); err != nil {
-			return nil, fmt.Errorf("write the root secret: %w", err)
+	if _, err := os.Stat(path); sealed == nil && errors.Is(err, os.ErrNotExist) {
+		if sealed, err = create(ctx, s, path); err != nil {
+			return nil, err
 		}
+	}
+	if err := promoteStaged(path, sealed); err != nil {
+		return nil, fmt.Errorf("move the new root secret into place: %w", err)
 	}
 	root, err := load(path, sealed)
 	if err != nil {
@@ -117,41 +124,28 @@ func Open(ctx context.Context, s store.Store, path string) (*Root, error) {
 	if err := restrictToOwner(path); err != nil {
 		return nil, fmt.Errorf("restrict permissions of the root secret: %w", err)
 	}
-	return root, nil
-}
-
-// install creates the missing file at path from the staged secret, provided that this secret matches
-// the database. sealed is the database's checkBlob; if it is nil, install first stages and records a
-// new secret. It returns the resulting checkBlob.
-func install(ctx context.Context, s store.Store, path string, sealed []byte) ([]byte, error) {
-	target, err := fspath.Target(path)
-	if err != nil {
-		return nil, fmt.Errorf("follow %s: %w", path, err)
-	}
-	staged := target + ".new"
-	if sealed == nil {
-		if sealed, err = create(ctx, s, staged); err != nil {
-			return nil, err
-		}
-	}
-	if _, err := load(staged, sealed); err == nil {
-		return sealed, errors.Join(os.Rename(staged, target), atomicfile.SyncDir(filepath.Dir(target)))
-	}
-	return sealed, nil
+	return root, s.View(ctx, root.Load)
 }
 
 // Check returns ErrMismatch unless the file at path holds the root secret of the database.
 func Check(r store.Reader, path string) error {
 	sealed, err := readCheck(r)
-	if err == nil {
-		_, err = load(path, sealed)
+	if err != nil {
+		return err
 	}
+	if staged, matches := findStaged(path, sealed); matches {
+		return fmt.Errorf("a rotation was interrupted before it moved %s into place; start the server, which does that", staged)
+	}
+	_, err = load(path, sealed)
 	return err
 }
 
 // InstallationID returns eight hexadecimal digits that identify a database and those restored from
 // it. Two databases with the same root secret have different IDs.
 func InstallationID(r store.Reader) (string, error) {
+	if id, err := r.Blob(installationBlob); !errors.Is(err, store.ErrNotFound) {
+		return string(id), err
+	}
 	sealed, err := r.Blob(checkBlob) // its random nonce makes it unique to the installation
 	sum := sha256.Sum256(sealed)
 	return hex.EncodeToString(sum[:4]), err
@@ -188,27 +182,21 @@ func load(path string, sealed []byte) (*Root, error) {
 	return root, nil
 }
 
-// create writes a new secret to path, then stores a checkBlob sealed with that secret in the
+// create stages a new secret for path, and then stores a checkBlob sealed with that secret in the
 // database. It returns the contents of the blob.
 func create(ctx context.Context, s store.Store, path string) ([]byte, error) {
-	raw, err := generate(path)
+	root, err := Generate()
 	if err != nil {
 		return nil, err
 	}
-	root, err := parse(raw)
-	if err != nil {
+	if err := root.Stage(path); err != nil {
 		return nil, err
 	}
 	sealed := root.Seal([]byte("freehold"), checkPurpose)
-	return sealed, s.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(checkBlob, sealed) })
-}
-
-// generate writes a new secret, durably, before anything is sealed with it.
-func generate(path string) ([]byte, error) {
-	secret := make([]byte, size)
-	_, _ = rand.Read(secret)
-	raw := []byte(hex.EncodeToString(secret) + "\n")
-	return raw, atomicfile.Write(path, raw, 0o600)
+	if err := s.Update(ctx, func(tx store.Tx) error { return tx.PutBlob(checkBlob, sealed) }); err != nil {
+		return nil, fmt.Errorf("record the root secret: %w", err)
+	}
+	return sealed, nil
 }
 
 func restrictToOwner(path string) error {
@@ -233,7 +221,7 @@ func parse(raw []byte) (*Root, error) {
 	return root, err
 }
 
-// Key derives a 256-bit key that depends only on the root secret and use.
+// Key derives a 256-bit key that depends only on the current root secret and use.
 func (r *Root) Key(use string) []byte {
 	key, err := hkdf.Key(sha256.New, r.secret, nil, use, size)
 	if err != nil {
@@ -242,14 +230,25 @@ func (r *Root) Key(use string) []byte {
 	return key
 }
 
-// Seal encrypts plain and binds it to purpose, such as the name of its owner.
+// Seal encrypts plain and binds it to purpose, such as the name of its owner. A package that stores the
+// result must also provide a step for [Root.Rotate].
 func (r *Root) Seal(plain []byte, purpose string) []byte {
 	return r.aead.Seal(nil, nil, plain, []byte(purpose))
 }
 
-// Unseal decrypts a value. It fails unless the value was sealed for the same purpose.
+// Unseal decrypts a value. It fails unless the value was sealed for the same purpose. It also tries the
+// retired secrets, because a replica that missed a rotation can still write for a moment.
 func (r *Root) Unseal(sealed []byte, purpose string) ([]byte, error) {
-	return r.aead.Open(nil, nil, sealed, []byte(purpose))
+	plain, err := r.aead.Open(nil, nil, sealed, []byte(purpose))
+	if err == nil {
+		return plain, nil
+	}
+	for _, retired := range r.retired {
+		if plain, err := retired.Unseal(sealed, purpose); err == nil {
+			return plain, nil
+		}
+	}
+	return nil, err
 }
 
 // String keeps the secret out of logs.

@@ -151,11 +151,12 @@ func (d *daemon) loadMembership(ctx context.Context) error {
 	if m == nil {
 		return err
 	}
-	region, err := membership.In(d.cfg.BaseDir).Connect(m)
+	dir := membership.In(d.cfg.BaseDir)
+	region, err := dir.Connect(m)
 	if err != nil {
 		return fmt.Errorf("configure the connection to the server: %w", err)
 	}
-	d.server = outbound.Origin{URL: region.URL, TLS: region.TLS}
+	d.server = outbound.Origin{URL: region.URL, TLS: dir.ServerTLS(region)}
 	r := m.Registration
 	portsMatch := r.APIPort == port(d.cfg.Listen) && r.CoordinationPort == port(d.cfg.CoordinationListen) && r.MeshPort == d.cfg.MeshPort
 	if !portsMatch {

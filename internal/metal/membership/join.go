@@ -37,7 +37,7 @@ type Request struct {
 func (d Dir) Join(ctx context.Context, r Request) (*Membership, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	region, err := metal.NewRegion(r.Registration.ServerURL, r.CAFile, r.Fingerprint)
+	region, err := metal.NewRegion(r.Registration.ServerURL, r.CAFile, r.Fingerprint, nil)
 	if err != nil {
 		return nil, err
 	}
@@ -161,6 +161,10 @@ func (d Dir) save(m *Membership, issued atlasv1.Certificates, caFile string) err
 	if err := atomicfile.Write(d.Files().Certificate, []byte(issued.Certificate), 0o600); err != nil {
 		return fmt.Errorf("save the host certificate: %w", err)
 	}
+	return d.saveRecord(m)
+}
+
+func (d Dir) saveRecord(m *Membership) error {
 	record, err := json.MarshalIndent(m, "", "  ")
 	if err != nil {
 		return fmt.Errorf("encode membership: %w", err)

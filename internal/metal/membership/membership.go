@@ -69,7 +69,9 @@ func (d Dir) Connect(m *Membership) (*metal.Region, error) {
 	if m.CustomCA {
 		caFile = d.path(serverCAFile)
 	}
-	return metal.NewRegion(m.Registration.ServerURL, caFile, m.Fingerprint)
+	return metal.NewRegion(m.Registration.ServerURL, caFile, m.Fingerprint, func(fingerprint string) {
+		_ = d.repin(m.Fingerprint, fingerprint) // after a failure, the next connection tries again
+	})
 }
 
 // checkCertificate returns an error unless certificate is for key and signed by ca. All are PEM.

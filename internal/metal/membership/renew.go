@@ -33,6 +33,7 @@ func (d Dir) Run(ctx context.Context, logger *slog.Logger, unattended func() tim
 	var running sync.WaitGroup
 	running.Go(func() { d.run(ctx, logger, d.renew) })
 	running.Go(func() { announce(ctx, logger, unattended, d.renew) })
+	running.Go(func() { d.followServerKey(ctx) })
 	running.Wait()
 	return nil
 }
