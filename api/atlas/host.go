@@ -33,6 +33,8 @@ type HostStatus struct {
 
 	UnknownLoadBalancers []UnknownLoadBalancer `json:"unknownLoadBalancers,omitempty" doc:"Load balancers on the host that another server has configured. Each has a difference, through which it can be adopted or deleted."`
 
+	Credentials HostCredentials `json:"credentials,omitzero" doc:"The CAs that the host uses, and the outcome of its last renewal."`
+
 	Features HostFeatures `json:"features,omitzero" doc:"The optional hardware that the host can give to VMs."`
 }
 
@@ -122,10 +124,12 @@ type RenewRequest struct {
 	CSR         string `json:"csr" doc:"A PEM certificate request whose common name is the host's name."`
 	Certificate string `json:"certificate,omitempty" doc:"The host's current PEM certificate. It lets a server that was restored from an older backup recognize the host."`
 	APIPort     int    `json:"apiPort,omitempty" doc:"The TCP port of the Metal API, at which such a server examines the host."`
+	Endorsement string `json:"endorsement,omitempty" doc:"A PEM certificate with which the server's CA has endorsed a successor. It tells such a server that its CA has been replaced."`
 }
 
 // Certificates is the response to a [JoinRequest] or [RenewRequest].
 type Certificates struct {
-	Certificate string `json:"certificate" doc:"The host's PEM certificate."`
-	CA          string `json:"ca" doc:"The regional CA's PEM certificate."`
+	Certificate  string `json:"certificate" doc:"The host's PEM certificate."`
+	CA           string `json:"ca" doc:"The PEM certificates of the CAs to trust, oldest first. There are two during a rotation."`
+	Endorsements string `json:"endorsements,omitempty" doc:"The PEM certificates with which each earlier CA has endorsed its successor."`
 }

@@ -1,6 +1,9 @@
 package metal
 
-import "net/netip"
+import (
+	"net/netip"
+	"time"
+)
 
 // Health is the response of the liveness endpoint.
 type Health struct {
@@ -59,6 +62,22 @@ type HostReport struct {
 	Features HostFeatures `json:"features,omitzero" required:"false" doc:"The optional hardware that the host can give to VMs."`
 
 	LoadBalancers []LoadBalancerReport `json:"load_balancers,omitempty" doc:"The state of each load balancer on the host."`
+
+	Credentials *HostCredentials `json:"credentials,omitempty" doc:"The host's certificate and CAs. Absent unless it has joined a server."`
+}
+
+// HostCredentials describes the certificate and the CAs that a host is using.
+type HostCredentials struct {
+	Trusted        []string  `json:"trusted" doc:"The fingerprints of the CAs that the host trusts, oldest first."`
+	Issuer         string    `json:"issuer,omitempty" doc:"The fingerprint of the trusted CA that issued the host's certificate."`
+	ExpiresAt      time.Time `json:"expires_at" doc:"When that certificate expires."`
+	OldConnections int       `json:"old_connections,omitempty" doc:"The number of open connections from other hosts whose CA is no longer trusted."`
+	RenewalError   string    `json:"renewal_error,omitempty" doc:"Why the last renewal failed."`
+}
+
+// CredentialsRenewal asks a host to get its certificate and CAs from the server that it has joined.
+type CredentialsRenewal struct {
+	CloseOldConnections bool `json:"close_old_connections,omitempty" required:"false" doc:"Also close the connections from other hosts whose CA is no longer trusted."`
 }
 
 // HostCapacity is a host's allocatable capacity and the part of it that is not reserved.

@@ -80,6 +80,12 @@ func (c *Client) ProbeAddress(ctx context.Context, address netip.Addr) (*metalv1
 	return call[metalv1.AddressProbeResult](ctx, c, http.MethodGet, "/v1/address-probe?address="+address.String(), nil)
 }
 
+// RenewCredentials asks the host to renew its certificate and CAs. Its reports show the outcome.
+func (c *Client) RenewCredentials(ctx context.Context, request metalv1.CredentialsRenewal) error {
+	_, err := c.do(ctx, http.MethodPost, "/v1/credentials/renew", request, nil)
+	return err
+}
+
 // Region returns the mesh peers and the record of the last sync.
 func (c *Client) Region(ctx context.Context) (*metalv1.Region, error) {
 	return call[metalv1.Region](ctx, c, http.MethodGet, "/v1/region", nil)

@@ -32,6 +32,13 @@ groups:
         annotations:
           summary: The server cannot manage the host {{ $labels.name }}. Its VMs are not restarted elsewhere.
           description: Run "freehold describe host {{ $labels.name }}".
+      - alert: FreeholdHostCertificate
+        expr: max by (job, name) (freehold_object_unhealthy{kind="Host", reason=~"RenewalFailing|CertificateExpiring"})
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The host {{ $labels.name }} is not renewing its certificate.
+          description: Run "freehold describe host {{ $labels.name }}".
       - alert: FreeholdRolloutFailed
         expr: max by (job, name) (freehold_object_unhealthy{kind="Rollout", health="failing"})
         for: 5m
@@ -99,6 +106,14 @@ groups:
         annotations:
           summary: There is no scheduled backup from the last 26 hours.
           description: Run "freehold status".
+      # The metric exists only on the leader. FreeholdComponentFailing fires five months earlier.
+      - alert: FreeholdRegionCAExpiring
+        expr: max by (job) (freehold_region_ca_expiry_timestamp_seconds > 0) - time() < 30 * 86400
+        for: 1h
+        labels: {severity: critical}
+        annotations:
+          summary: The regional CA expires within 30 days. The server then cannot reach any VM host.
+          description: Run "freehold rotate region-ca --wait".
       - alert: FreeholdStorageFailing
         expr: freehold_component_healthy{component=~"store|root-key"} == 0
         for: 2m

@@ -32,6 +32,23 @@ tests:
           - {value: 1, labels: '{alertname="FreeholdReplicaDown", severity="warning", instance="b"}'}
           - {value: 1, labels: '{alertname="FreeholdComponentFailing", severity="warning", instance="a", component="certificate"}'}
 
+  - name: the certificates of the region expire
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x200}
+      - {series: 'freehold_region_ca_expiry_timestamp_seconds{job="freehold", instance="a"}', values: 2598000x200} # 30 days and 100 minutes
+      - series: 'freehold_object_unhealthy{job="freehold", instance="a", kind="Host", name="h1", health="warning", reason="RenewalFailing"}'
+        values: 1x100 stale
+    promql_expr_test:
+      - expr: *firing
+        eval_time: 90m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdHostCertificate", severity="warning", name="h1"}'}
+      - expr: *firing
+        eval_time: 180m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdRegionCAExpiring", severity="critical"}'}
+
   - name: the disk fills up
     interval: 1m
     input_series:

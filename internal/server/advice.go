@@ -57,6 +57,9 @@ var advice = map[string]map[string]string{
 		"Fenced":      "Repair the host and start it. The fence is then lifted automatically.",
 		"Degraded":    "Fix the fault on the host. Its VMs can still be deleted.",
 		"Draining":    "Free capacity on other hosts, or fix the cause that each VM reports.",
+
+		"RenewalFailing":      "Let the host reach the server's URL, or join it again, before its certificate expires.",
+		"CertificateExpiring": "Let the host reach the server's URL, or join it again, before its certificate expires.",
 	},
 	"VirtualMachine": {
 		"HostUnreachable": "Bring its host back. If it has failover, its message says what else keeps it from moving.",

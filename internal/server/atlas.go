@@ -30,12 +30,14 @@ import (
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/system"
 )
 
 // atlasPlane holds the components that manage VMs.
 type atlasPlane struct {
 	mesh    netip.Prefix
 	ca      *hosts.CA
+	rotator *hosts.Rotator
 	connect atlas.Connect
 	signer  metal.Signer
 	images  *images.Service
@@ -73,6 +75,9 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 		return fmt.Errorf("--mesh-prefix: %w", err)
 	}
 	s.connectHosts(ctx)
+	if err := s.manageRegionCA(); err != nil {
+		return err
+	}
 	if err := s.storeImages(); err != nil {
 		return err
 	}
@@ -133,6 +138,14 @@ func (s *Server) connectHosts(ctx context.Context) {
 	}
 }
 
+// manageRegionCA adds the controller that rotates the regional CA, and the warnings about that CA.
+func (s *Server) manageRegionCA() error {
+	s.atlas.rotator = &hosts.Rotator{CA: s.atlas.ca, Logger: s.Logger}
+	s.health.Add(system.Checker{Name: "region-ca", Check: s.atlas.rotator.Health})
+	s.metrics.MustRegister(s.atlas.rotator.ExpiryGauge())
+	return s.atlas.rotator.Add(s.controllers)
+}
+
 // managePools adds the controllers of storage pools and of failover.
 func (s *Server) managePools(ctx context.Context) (*pools.Controller, error) {
 	if err := pools.EnsureDefault(ctx, s.Store); err != nil { // the server must start even if its disk is full
@@ -177,6 +190,7 @@ func (s *Server) restoreVMs(syncer *hosts.Syncer) error {
 func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller, balancers hosts.Balancers) *hosts.Syncer {
 	return hosts.NewSyncer(hosts.Config{
 		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: machines.Observe, ObserveVolumes: disks.Observe,
+		CA:         s.atlas.ca,
 		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.PermanentKey("freehold atlas roster key"), Balancers: balancers,
 	})
 }
@@ -191,6 +205,7 @@ func (s *Server) setMesh(ctx context.Context) (err error) {
 // serveAtlas registers the routes that the kinds' definitions do not generate.
 func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
+	s.atlas.rotator.Register(api)
 	vms.Register(api, vms.Routes{Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer})
 	vms.RegisterAddressMove(api, audited(s.Store), checkMachineAddress)
 	failover.Register(api, s.Store, s.soleAddresses)

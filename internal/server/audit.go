@@ -22,6 +22,7 @@ func audited(s store.Store) store.Store {
 func auditedRequests(resources resource.Registry, record func(audit.Entry)) audit.Requests {
 	subjects := map[string]audit.Kind{"auth": {Name: identity.Users.Kind.Name}, "manifests": {Name: "manifests"}}
 	subjects["vm-backup-keys"] = audit.Kind{Name: atlas.Backups.Kind.Name}
+	subjects["region-ca"] = audit.Kind{Name: "region-ca"}
 	for _, kind := range resources {
 		// Actions on a kind with custom routes, such as canceling an apply, are audited on its parent.
 		if k := kind.Describe(); k.Serves(meta.VerbGet) {

@@ -107,7 +107,7 @@ func (in *installation) wantUnavailable(r *replica) {
 
 func TestReplicas(t *testing.T) { testReplicas(t, killLeader) }
 
-// testReplicas injects each fault while an apply, a rollout and a live migration are in progress.
+// testReplicas injects each fault while an apply, a rollout, a live migration and a rotation of the regional CA are in progress.
 func testReplicas(t *testing.T, faults ...fault) {
 	in := startInstallation(t)
 	in.freehold("create vm a %s --wait", small)
@@ -128,6 +128,7 @@ func testReplicas(t *testing.T, faults ...fault) {
 		releaseApply := in.beginApply(name)
 		releaseRollout := in.beginRollout(name)
 		migration := in.beginMigration("a")
+		in.freehold("rotate region-ca")
 
 		repair := f.inject(in, leader)
 		releaseApply()
@@ -147,6 +148,10 @@ func testReplicas(t *testing.T, faults ...fault) {
 		wait.Until(t, "the migration completes", func() (any, bool) {
 			m, err := client.Migrations(in.client).Get(t.Context(), migration)
 			return m, err == nil && m.Status.Phase == atlasv1.MigrationCompleted
+		})
+		wait.Until(t, "the rotation completes", func() (any, bool) {
+			ca, err := in.client.RegionCA(t.Context())
+			return ca, err == nil && ca.Rotation != nil && !ca.Rotation.InProgress()
 		})
 		in.awaitHealthy()
 		in.converged("a")

@@ -92,6 +92,8 @@ func TestVirtualMachines(t *testing.T) {
 		s.freehold("wait host/h1 host/h2 vm/a vm/b --for=ready")
 	})
 
+	s.run("the regional CA is rotated", sandbox.rotateRegionCA)
+
 	s.run("a volume is attached and grows", func(s sandbox) {
 		s.freehold("create volume data --size 16Mi --vm a --wait")
 		s.guestVolume(http.MethodPut, "a", "data")

@@ -20,9 +20,9 @@ import (
 
 func TestCAIsSealedAndStable(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
-		first := must(f.ca.load(t.Context()))
+		first := must(f.ca.load(t.Context())).signer
 		sealed := must(NewCA(f.Store, f.root).create(t.Context())) // as if it had lost a race
-		if again := must(NewCA(f.Store, f.root).load(t.Context())); !bytes.Equal(again.Certificate(), first.Certificate()) {
+		if again := must(NewCA(f.Store, f.root).load(t.Context())).signer; !bytes.Equal(again.Certificate(), first.Certificate()) {
 			t.Error("the CA was replaced")
 		}
 		f.View(func(r store.Reader) error {
@@ -39,7 +39,7 @@ func TestConnect(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		m := f.machine("h1")
 		joined := pki.Pair{Certificate: []byte(f.admit(m).Certificate), Key: m.key}
-		ca, address := must(f.ca.load(t.Context())), m.Registration.Address.String()
+		ca, address := must(f.ca.load(t.Context())).signer, m.Registration.Address.String()
 		var (
 			network memnet.Network
 			serving atomic.Pointer[tls.Certificate]
@@ -96,11 +96,14 @@ func TestConnect(t *testing.T) {
 			}
 			pass(pollInterval)
 		}
-		pass(idleTimeout)
-		old := must(ca.Issue(pki.Subject{Name: clientName, Role: pki.Atlas}, longAgo))
-		c.certificate.Store(new(must(tls.X509KeyPair(old.Certificate, old.Key))))
-		if err := call(joined); err != nil || dials.Load() != 2 {
-			t.Errorf("with an expired client certificate, after %d dials: %v", dials.Load(), err)
+
+		// Once the server has dropped a CA, it refuses that CA even where it has an open connection.
+		must(c.ca.edit(t.Context(), func(_ store.Reader, a *authorities) (err error) {
+			_, a.Pair, err = generateCA()
+			return err
+		}))
+		if err := call(joined); !isUntrusted(err) {
+			t.Errorf("with a certificate of the old CA: %v", err)
 		}
 	})
 }

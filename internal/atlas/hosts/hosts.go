@@ -31,7 +31,10 @@ var hostInfo = &resource.Info{
 	NoFinalizers:  true,
 	ManagedLabels: []string{atlasv1.LabelHost},
 	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs, volumes or load balancers. The VMs and volumes become Lost, and nothing is stopped."},
-	Conditions:    []string{atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected, atlasv1.ConditionSpaceReclaimed, atlasv1.ConditionFenced},
+	Conditions: []string{
+		atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected, atlasv1.ConditionSpaceReclaimed, atlasv1.ConditionFenced,
+		atlasv1.ConditionCertificateRenewed,
+	},
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
 		reasonSyncFailed: meta.HealthFailing, reasonMeshKeyChanged: meta.HealthFailing,
@@ -206,6 +209,9 @@ func summarize(h *atlasv1.Host, s *meta.Summary) {
 		s.Reason = atlasv1.ConditionFenced
 		s.Message = fenced.Message
 		s.Since = fenced.LastTransitionTime
+	}
+	if renewed := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionCertificateRenewed); renewed != nil {
+		summary.Raise(s, meta.HealthWarning, *renewed)
 	}
 	if mesh := meta.FindCondition(h.Status.Conditions, atlasv1.ConditionMeshConnected); mesh != nil {
 		summary.Raise(s, meta.HealthWarning, *mesh)

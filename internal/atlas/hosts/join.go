@@ -2,7 +2,6 @@ package hosts
 
 import (
 	"context"
-	"crypto/x509"
 	"fmt"
 	"net/http"
 	"net/netip"
@@ -26,8 +25,8 @@ import (
 
 const (
 	maxJoinBody = 16 << 10
-	// The rate limit for each client. Only requests that change nothing count, so any number of
-	// hosts can join and renew from behind one address.
+	// The rate limit for each client. It applies only to requests that fail, because a host shares its
+	// address with its guests.
 	attemptBurst, attemptInterval = 30, 2 * time.Second
 	// minRenewal is the least time by which a renewal extends a certificate.
 	minRenewal = 24 * time.Hour
@@ -60,36 +59,56 @@ func Register(api *rest.API, s store.Store, ca *CA, mesh netip.Prefix) {
 		Summary: "Join a host", Tags: []string{"Hosts"},
 		Description: "Repeating the request is safe. With a new token and the same key, it changes the host's registration.",
 	}, func(ctx context.Context, in *joinInput) (*issued, error) {
-		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, bool, error) { return r.join(ctx, csr, &in.Body) })
+		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, error) { return r.join(ctx, csr, &in.Body) })
 	})
 	rest.Register(api, rest.Operation{
 		Method: http.MethodPost, Path: atlasv1.RenewPath, ID: "renew-host-certificate", Access: rest.Public, MaxBody: maxJoinBody,
 		Summary: "Renew a host's certificate", Tags: []string{"Hosts"},
 		Description: "The request must be signed by the key that the host joined with. The old certificate may have expired.",
 	}, func(ctx context.Context, in *renewInput) (*issued, error) {
-		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, bool, error) {
+		return r.issue(ctx, in.Body.CSR, func(csr *pki.CSR) (*atlas.Host, error) {
 			if err := r.recognize(ctx, csr, &in.Body); err != nil {
-				return nil, false, err
+				return nil, err
 			}
-			return r.renew(ctx, csr)
+			host, err := r.renew(ctx, csr)
+			if err != nil {
+				return nil, err
+			}
+			return host, r.ca.noteSuccessor(ctx, in.Body.Endorsement)
 		})
 	})
 }
 
 // issue parses a certificate request, passes it to admit, and signs it with the address and expiry of
-// the host that admit returns. admit also reports whether it changed the store; a request that changed
-// nothing counts against the rate limit.
-func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR) (*atlas.Host, bool, error)) (*issued, error) {
-	client := ratelimit.ClientPrefix(rest.ClientAddr(rest.Request(ctx)))
-	if wait := r.attempts.Delay(client); wait > 0 {
-		return nil, rest.TooMany(wait, "too many attempts from this address; try again later")
+// the host that admit returns. A client whose requests keep failing gets 429 instead of their errors.
+func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR) (*atlas.Host, error)) (*issued, error) {
+	var host *atlas.Host
+	csr, err := parseRequest(request)
+	if err == nil {
+		host, err = admit(csr)
 	}
-	var changed bool
-	defer func() {
-		if !changed {
-			r.attempts.Charge(client, 1)
+	if err != nil {
+		if wait := r.attempts.Take(ratelimit.ClientPrefix(rest.ClientAddr(rest.Request(ctx)))); wait > 0 {
+			return nil, rest.TooMany(wait, "too many failed attempts from this address; try again later")
 		}
-	}()
+		return nil, err
+	}
+	rest.MarkAudited(ctx) // otherwise each replay would write an audit entry
+	// A join after the last phase of a rotation must not get the CA that the cache still has.
+	a, err := r.ca.refresh(ctx)
+	if err != nil {
+		return nil, err
+	}
+	subject := pki.Subject{Name: host.Name, Role: pki.Node, Hosts: []string{host.Status.Registration.Address.String()}}
+	issuedAt := host.Status.Certificate.ExpiresAt.Add(-pki.CertificateValidity)
+	certificate, err := a.signer.Sign(csr.PublicKey, subject, issuedAt)
+	if err != nil {
+		return nil, fmt.Errorf("sign the certificate of host %s: %w", host.Name, err)
+	}
+	return &issued{Body: atlasv1.Certificates{Certificate: string(certificate), CA: string(a.bundle.PEM()), Endorsements: a.Endorsements}}, nil
+}
+
+func parseRequest(request string) (*pki.CSR, error) {
 	csr, err := pki.ParseCSR([]byte(request))
 	if err != nil {
 		return nil, resource.Invalid(field.Invalid(field.NewPath("csr"), field.OmitValueType{}, resource.Truncate(err.Error())))
@@ -98,22 +117,7 @@ func (r *routes) issue(ctx context.Context, request string, admit func(*pki.CSR)
 		detail := "its common name is not a valid host name: " + errs[0].ErrorBody()
 		return nil, resource.Invalid(field.Invalid(field.NewPath("csr"), resource.Truncate(csr.Name), detail))
 	}
-	host, changed, err := admit(csr)
-	if err != nil {
-		return nil, err
-	}
-	rest.MarkAudited(ctx) // otherwise each replay would write an audit entry
-	ca, err := r.ca.load(ctx)
-	if err != nil {
-		return nil, err
-	}
-	subject := pki.Subject{Name: host.Name, Role: pki.Node, Hosts: []string{host.Status.Registration.Address.String()}}
-	issuedAt := host.Status.Certificate.ExpiresAt.Add(-pki.CertificateValidity)
-	certificate, err := ca.Sign(csr.PublicKey, subject, issuedAt)
-	if err != nil {
-		return nil, fmt.Errorf("sign the certificate of host %s: %w", host.Name, err)
-	}
-	return &issued{Body: atlasv1.Certificates{Certificate: string(certificate), CA: string(ca.Certificate())}}, nil
+	return csr, nil
 }
 
 func newExpiry() time.Time { return expiryOf(time.Now()) }
@@ -122,35 +126,40 @@ func expiryOf(issuedAt time.Time) time.Time {
 	return issuedAt.Add(pki.CertificateValidity).UTC().Truncate(time.Second)
 }
 
-func (r *routes) join(ctx context.Context, csr *pki.CSR, req *atlasv1.JoinRequest) (host *atlas.Host, changed bool, _ error) {
+// join registers a host. It opens no write transaction unless the request has an unused token.
+func (r *routes) join(ctx context.Context, csr *pki.CSR, req *atlasv1.JoinRequest) (host *atlas.Host, _ error) {
 	if err := resource.Invalid(validateRegistration(req.Registration, r.mesh)...); err != nil {
-		return nil, false, err
+		return nil, err
 	}
-	err := r.store.Update(ctx, func(tx store.Tx) error {
-		found, _, err := tokens.List(tx, store.Query{Index: byDigest, Value: digest(req.Token)})
+	var t *token
+	load := func(v store.Reader) error {
+		found, _, err := tokens.List(v, store.Query{Index: byDigest, Value: digest(req.Token)})
 		if err != nil {
 			return err
 		}
 		if len(found) == 0 {
 			return rest.Unauthorized("the host token is invalid or has been deleted; %s", newTokenHint)
 		}
-		if host, err = atlas.Lookup(tx, atlas.Hosts, csr.Name); err != nil {
+		if host, err = atlas.Lookup(v, atlas.Hosts, csr.Name); err != nil {
 			return err
 		}
-		t := found[0]
-		if err := checkJoin(t, host, csr, req.Registration); err != nil {
+		t = found[0]
+		return checkJoin(t, host, csr, req.Registration)
+	}
+	// If the token is used, the request repeats an earlier join.
+	if err := r.store.View(ctx, load); err != nil || t.Status.Host != "" {
+		return host, err
+	}
+	err := r.store.Update(ctx, func(tx store.Tx) (err error) {
+		if err := load(tx); err != nil || t.Status.Host != "" {
 			return err
-		}
-		changed = t.Status.Host == "" // otherwise the request repeats an earlier join
-		if !changed {
-			return nil
 		}
 		if host, err = register(tx, host, t, csr, req.Registration); err != nil {
 			return err
 		}
 		return record(ctx, tx, host, map[string]any{"token": t.Name, "address": req.Registration.Address, "fingerprint": csr.Fingerprint})
 	})
-	return host, changed && err == nil, err
+	return host, err
 }
 
 const newTokenHint = `create another with "freehold create host-token"`
@@ -214,6 +223,7 @@ func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registratio
 	host.Labels[atlasv1.LabelHost] = host.Name
 	host.Status.RegisteredAt = nowAfter(host.Status.RegisteredAt, removed[host.Name])
 	host.Status.Certificate = atlasv1.HostCertificate{Fingerprint: csr.Fingerprint, ExpiresAt: newExpiry()}
+	host.Status.Credentials = atlasv1.HostCredentials{}
 	if !atlas.HostReady(host) {
 		markJoining(host)
 	}
@@ -229,11 +239,11 @@ func register(tx store.Tx, host *atlas.Host, t *token, csr *pki.CSR, registratio
 // database lacks. Such a host must not be told that it was removed, nor get a certificate for its former
 // address.
 func (r *routes) recognize(ctx context.Context, csr *pki.CSR, req *atlasv1.RenewRequest) error {
-	ca, err := r.ca.load(ctx)
+	a, err := r.ca.load(ctx)
 	if err != nil {
 		return err
 	}
-	entry := announcement(ca, csr, req)
+	entry := announcement(a.bundle, csr, req)
 	if entry == nil {
 		return nil
 	}
@@ -263,16 +273,17 @@ func saveAnnouncement(tx store.Tx, name string, entry *atlas.HostEntry) error {
 }
 
 // announcement returns what the certificate in req says about the sender of csr. It returns nil unless
-// ca has issued the certificate to that host and key. The certificate may have expired.
-func announcement(ca *pki.CA, csr *pki.CSR, req *atlasv1.RenewRequest) *atlas.HostEntry {
+// one of cas has issued the certificate to that host and key. The certificate may have expired.
+func announcement(cas pki.Bundle, csr *pki.CSR, req *atlasv1.RenewRequest) *atlas.HostEntry {
 	c, err := pki.ParseCertificate([]byte(req.Certificate))
 	if err != nil || len(c.IPAddresses) != 1 || len(validation.IsValidPortNum(req.APIPort)) > 0 {
 		return nil
 	}
-	issuedAt := c.NotAfter.Add(-pki.CertificateValidity)
-	if _, err := c.Verify(x509.VerifyOptions{Roots: ca.Pool(), CurrentTime: issuedAt}); err != nil {
+	// Validity is not checked: a certificate that is reissued during a rotation can date from before its CA.
+	if cas.IssuerOf(c) == nil {
 		return nil
 	}
+	issuedAt := c.NotAfter.Add(-pki.CertificateValidity)
 	if err := (identity{name: csr.Name, fingerprint: csr.Fingerprint}).verify(c); err != nil {
 		return nil
 	}
@@ -282,7 +293,8 @@ func announcement(ca *pki.CA, csr *pki.CSR, req *atlasv1.RenewRequest) *atlas.Ho
 
 // renew extends a host's certificate. Anyone who has seen a request can replay it, so renew writes at
 // most once per minRenewal. A replay gains nothing: certificates are public.
-func (r *routes) renew(ctx context.Context, csr *pki.CSR) (host *atlas.Host, changed bool, _ error) {
+func (r *routes) renew(ctx context.Context, csr *pki.CSR) (host *atlas.Host, _ error) {
+	var changed bool
 	load := func(v store.Reader) (err error) {
 		host, err = atlas.Lookup(v, atlas.Hosts, csr.Name)
 		if err != nil {
@@ -297,7 +309,7 @@ func (r *routes) renew(ctx context.Context, csr *pki.CSR) (host *atlas.Host, cha
 		return nil
 	}
 	if err := r.store.View(ctx, load); err != nil || !changed {
-		return host, false, err
+		return host, err
 	}
 	err := r.store.Update(ctx, func(tx store.Tx) error {
 		if err := load(tx); err != nil || !changed {
@@ -309,7 +321,7 @@ func (r *routes) renew(ctx context.Context, csr *pki.CSR) (host *atlas.Host, cha
 		}
 		return record(ctx, tx, host, host.Status.Certificate)
 	})
-	return host, changed && err == nil, err
+	return host, err
 }
 
 // record audits a request that host has made.

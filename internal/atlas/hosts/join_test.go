@@ -3,6 +3,7 @@ package hosts
 import (
 	"encoding/json"
 	"fmt"
+	"log/slog"
 	"net/http"
 	"net/netip"
 	"path/filepath"
@@ -35,6 +36,7 @@ type fixture struct {
 	dir     string
 	root    *secrets.Root
 	ca      *CA
+	rotator *Rotator
 	handler http.Handler
 	// unaudited counts the successful requests for which the server would add an audit entry.
 	unaudited int
@@ -62,6 +64,8 @@ func (f *fixture) open(dir string) {
 	api := rest.New(http.NewServeMux(), config)
 	resource.Registry{Definition(), TokenDefinition()}.Register(api, resource.Config{Store: f.Store, Authorize: config.Authorize})
 	Register(api, f.Store, f.ca, testMesh)
+	f.rotator = &Rotator{CA: f.ca, Logger: slog.New(slog.DiscardHandler)}
+	f.rotator.Register(api)
 	f.handler = api.Handler()
 }
 
@@ -261,7 +265,7 @@ func TestRejectedJoinKeepsToken(t *testing.T) {
 	})
 }
 
-func TestOnlyFruitlessAttemptsAreLimited(t *testing.T) {
+func TestOnlyFailedAttemptsAreLimited(t *testing.T) {
 	run(t, func(_ *testing.T, f *fixture) {
 		for i := range attemptBurst + 1 {
 			f.admit(f.machine(fmt.Sprint("h", i)))
@@ -271,8 +275,15 @@ func TestOnlyFruitlessAttemptsAreLimited(t *testing.T) {
 			f.join(m, "guess", 401, "")
 		}
 		f.join(m, "guess", 429, "")
-		pass(attemptInterval)
+		f.renew(m, 429, "")
+
+		// The failures may be those of a guest, which has its host's address.
 		f.admit(m)
+		for range 2 * attemptBurst {
+			f.renew(m, 200, "")
+		}
+		pass(attemptInterval)
+		f.join(m, "guess", 401, "")
 	})
 }
 

@@ -246,6 +246,7 @@ func (d *dossier) accept(tx store.Tx) error {
 		host.Labels = labels.Merge(host.Labels, e.Entry.Labels)
 		// The expiry is a lower bound. The host's next renewal corrects it.
 		host.Status.Certificate = atlasv1.HostCertificate{Fingerprint: e.Entry.Fingerprint, ExpiresAt: expiryOf(e.Entry.RegisteredAt)}
+		host.Status.Credentials = atlasv1.HostCredentials{}
 	}
 	if e.Detached {
 		markJoining(d.host)

@@ -320,7 +320,7 @@ func TestRenewalWithAnotherPortIsNoEvidence(t *testing.T) {
 	runRegion(t, []string{"h1"}, func(t *testing.T, r *region) {
 		m := r.machines["h1"]
 		subject := pki.Subject{Name: "h1", Role: pki.Node, Hosts: []string{m.Registration.Address.String()}}
-		renewed := must(must(r.ca.load(t.Context())).Sign(must(pki.ParseCSR([]byte(m.csr()))).PublicKey, subject, time.Now()))
+		renewed := must(must(r.ca.load(t.Context())).signer.Sign(must(pki.ParseCSR([]byte(m.csr()))).PublicKey, subject, time.Now()))
 		r.certificates["h1"] = string(renewed)
 		m.Registration.APIPort++
 		r.machines["h1"] = m
@@ -381,7 +381,7 @@ func TestOnlyHostAnnouncesItself(t *testing.T) {
 		subject := pki.Subject{Name: "h1", Role: pki.Node, Hosts: []string{"172.16.0.1"}}
 		for _, forged := range [][]byte{
 			must(must(pki.NewCA("other", time.Now())).Sign(key, subject, time.Now())),
-			must(must(r.ca.load(t.Context())).Issue(subject, time.Now())).Certificate,
+			must(must(r.ca.load(t.Context())).signer.Issue(subject, time.Now())).Certificate,
 		} {
 			r.certificates["h1"] = string(forged)
 			r.announce("h1", 403, "")

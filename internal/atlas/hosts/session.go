@@ -48,6 +48,9 @@ type session struct {
 	removed bool
 	// recordFailed keeps a lasting store error from being logged every time.
 	recordFailed bool
+	// promptedAt is when the host was last asked to renew its certificate, and promptedFor the stage of the CA then.
+	promptedAt  time.Time
+	promptedFor string
 }
 
 // serve syncs a member, starting after delay, until it is removed or ctx is done.
@@ -142,8 +145,12 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 		if time.Now().After(x.resendAt) {
 			x.table.peek(x.name, outdated) // called only to raise the urgency
 		}
+		if x.promptRenewal(ctx, report.Credentials) {
+			return retryInterval
+		}
 	default:
 		x.heard = false
+		x.promptedFor = ""
 		if x.failingSince.IsZero() {
 			x.failingSince = started
 		}

@@ -55,6 +55,7 @@ func reported(report *metalv1.HostReport, mesh *meta.Condition) func(*atlasv1.Ho
 		s.Versions = maps.Clone(report.Host.Versions)
 		delete(s.Versions, meshKeyVersion)
 		recordBlockedMerges(s, report.BlockedMerges)
+		recordCredentials(s, report.Credentials)
 		if mesh == nil {
 			atlas.RemoveCondition(&s.Readiness, atlasv1.ConditionMeshConnected)
 		} else {

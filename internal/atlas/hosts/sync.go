@@ -26,11 +26,13 @@ const (
 	stagger = 10 * time.Millisecond
 )
 
-// Config configures a [Syncer]. All fields but Observe, ObserveVolumes and Balancers are required.
+// Config configures a [Syncer]. All fields but CA, Observe, ObserveVolumes and Balancers are required.
 type Config struct {
 	Store   store.Store
 	Connect atlas.Connect
 	Logger  *slog.Logger
+	// CA is what the credentials of hosts are kept up to date with.
+	CA *CA
 	// Mesh is the prefix of the VMs' mesh addresses.
 	Mesh netip.Prefix
 	// TrustedKey verifies console tokens and migration grants.

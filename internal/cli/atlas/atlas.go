@@ -62,6 +62,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"uncordon": {a.uncordonCommand()},
 		"drain":    {a.drainCommand()},
 		"rollback": {a.rollbackCommand()},
+		"rotate":   {a.rotateRegionCACommand()},
 		"restore":  {a.restoreCommand()},
 		"verify":   {a.verifyBackupCommand()},
 		"export":   {a.exportBackupKeysCommand()},

@@ -10,6 +10,7 @@ import (
 	"fmt"
 	"log/slog"
 	"net/http"
+	"net/netip"
 	"strings"
 
 	agentv1 "freehold.dev/freehold/api/agent"
@@ -75,9 +76,8 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 		return nil, err
 	}
 	remote := rest.ClientAddr(rest.Request(ctx))
-	if after := s.failures.Delay(ratelimit.ClientPrefix(remote)); after > 0 {
-		s.metrics.enrollment(outcomeLimited)
-		return nil, tooMany(after)
+	if err := s.throttleEnrollment(ctx, ratelimit.ClientPrefix(remote), req); err != nil {
+		return nil, err
 	}
 	redeem := s.Ledger.Enroll
 	if joins(req) {
@@ -120,6 +120,25 @@ func (s *service) enroll(ctx context.Context, in *enrollInput) (*enrollOutput, e
 	// Discard the previous agent's cursor and wake its poll.
 	s.Presence.Forget(n.Name, n.UID)
 	return s.credentials(n)
+}
+
+// throttleEnrollment refuses a request from a client with too many failures, unless it has a usable token.
+// A node can share its address with others, such as the guests of its host.
+func (s *service) throttleEnrollment(ctx context.Context, client netip.Prefix, req *agentv1.EnrollRequest) error {
+	after := s.failures.Delay(client)
+	if after == 0 {
+		return nil
+	}
+	var usable bool
+	err := s.Store.View(ctx, func(r store.Reader) (err error) {
+		usable, err = s.Ledger.HasUsableToken(r, req)
+		return err
+	})
+	if err != nil || usable {
+		return err
+	}
+	s.metrics.enrollment(outcomeLimited)
+	return tooMany(after)
 }
 
 // joins reports whether req has a node token.

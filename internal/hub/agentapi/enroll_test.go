@@ -183,12 +183,15 @@ func TestEnrollFailuresAreRateLimited(t *testing.T) {
 		_, err := a.client.Enroll(t.Context(), a.enrollment("wrong"))
 		wantCode(t, err, http.StatusForbidden, agentv1.CodeEnrollmentRefused)
 	}
-	_, err := a.client.Enroll(t.Context(), a.enrollment(token))
+	_, err := a.client.Enroll(t.Context(), a.enrollment("wrong"))
 	if e := wantCode(t, err, http.StatusTooManyRequests, hubv1.CodeRateLimited); e.RetryAfter != time.Minute {
 		t.Errorf("retry after %v", e.RetryAfter)
 	}
+	a.mustEnroll(token) // the failures may be those of others behind the same address
+	fx.newAgent("node-b").mustEnroll(fx.register("node-b"))
 	fx.clock.Advance(time.Minute)
-	a.mustEnroll(token)
+	_, err = a.client.Enroll(t.Context(), a.enrollment("wrong"))
+	wantCode(t, err, http.StatusForbidden, agentv1.CodeEnrollmentRefused)
 }
 
 func TestEnrollManyFromOneAddress(t *testing.T) {

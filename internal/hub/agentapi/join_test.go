@@ -61,6 +61,23 @@ func TestJoinCountsEachNodeOnce(t *testing.T) {
 	}
 }
 
+func TestJoinIsNotLimitedByTheFailuresOfOthers(t *testing.T) {
+	fx := newFixture(t)
+	token := fx.nodeToken(1)
+	var err error
+	for range 21 {
+		err = fx.newAgent("guest").join(token + "x")
+	}
+	wantCode(t, err, http.StatusTooManyRequests, hubv1.CodeRateLimited)
+	a := fx.newAgent("node-a")
+	for range 2 { // the second is a retry
+		if err := a.join(token); err != nil {
+			t.Fatal(err)
+		}
+	}
+	wantCode(t, fx.newAgent("node-b").join(token), http.StatusTooManyRequests, hubv1.CodeRateLimited)
+}
+
 func TestJoinNeverTakesOverANode(t *testing.T) {
 	fx := newFixture(t)
 	token := fx.nodeToken(2)

@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"crypto/rand"
+	"crypto/subtle"
 	"errors"
 	"fmt"
 	"time"
@@ -53,6 +54,33 @@ func (l *Ledger) Join(tx store.Tx, req *agentv1.EnrollRequest) (*hub.Node, error
 		return nil, err
 	}
 	return node, l.enroll(tx, node, req)
+}
+
+// HasUsableToken reports whether req has a token that is neither wrong, expired nor used up by others. Unlike
+// [Ledger.Enroll] and [Ledger.Join], which decide, it needs no write transaction.
+func (l *Ledger) HasUsableToken(r store.Reader, req *agentv1.EnrollRequest) (bool, error) {
+	hash := hashOf(req.EnrollmentToken)
+	node, err := hub.Nodes.Get(r, req.NodeID)
+	if err == nil {
+		e := node.Status.Enrollment
+		if e == nil || subtle.ConstantTimeCompare([]byte(e.Hash), []byte(hash)) == 0 {
+			return false, nil
+		}
+		current := e.NonExpiring || l.now().Before(e.ExpiresAt)
+		return current && (e.UsedBy == "" || e.UsedBy == req.PublicKey), nil
+	}
+	if !errors.Is(err, store.ErrNotFound) {
+		return false, fmt.Errorf("read node %q: %w", req.NodeID, err)
+	}
+	found, _, err := hub.NodeTokens.List(r, store.Query{Index: hub.IndexTokenHash, Value: hash})
+	if err != nil {
+		return false, fmt.Errorf("look up node token: %w", err)
+	}
+	if len(found) == 0 {
+		return false, nil
+	}
+	t := found[0]
+	return l.now().Before(t.Spec.ExpiresAt) && !t.Status.Unverified && t.Status.Uses < t.Spec.MaxUses, nil
 }
 
 // replacedBlob holds the time at which another enrollment replaced a credential. It never expires,

@@ -5,6 +5,7 @@ import (
 	"crypto/x509"
 	"errors"
 	"fmt"
+	"net"
 	"os"
 	"sync"
 	"syscall"
@@ -14,7 +15,8 @@ import (
 // Files holds the paths of a certificate, its key and the CA that verifies peers.
 type Files struct{ Certificate, Key, CA string }
 
-// Credentials are mutual TLS credentials that are reloaded when their [Files] change.
+// Credentials are mutual TLS credentials that are reloaded when their [Files] change. Removing a CA from
+// them also closes the connections that their listeners have accepted on its authority.
 type Credentials struct {
 	files Files
 
@@ -22,6 +24,10 @@ type Credentials struct {
 	seen [3]stamp
 	tls  tls.Certificate
 	pool *x509.CertPool
+	// trusted has the CAs in pool. issuer is the fingerprint of the one that has signed the certificate, or "".
+	trusted Bundle
+	issuer  string
+	clients []*client
 }
 
 // stamp detects changes to a file.
@@ -66,13 +72,22 @@ func (c *Credentials) refresh() error {
 	if err != nil {
 		return fmt.Errorf("read CA: %w", err)
 	}
-	pool := x509.NewCertPool()
-	if !pool.AppendCertsFromPEM(ca) {
+	trusted, err := ParseBundle(ca)
+	if err != nil {
+		return fmt.Errorf("read CA %s: %w", c.files.CA, err)
+	}
+	if len(trusted) == 0 {
 		return fmt.Errorf("read CA %s: no PEM certificate found", c.files.CA)
 	}
 	c.tls = pair
-	c.pool = pool
+	c.trusted = trusted
+	c.pool = trusted.Pool()
+	c.issuer = ""
+	if issuer := trusted.IssuerOf(pair.Leaf); issuer != nil {
+		c.issuer = Fingerprint(issuer)
+	}
 	c.seen = stamps
+	c.closeUntrusted(false)
 	return nil
 }
 
@@ -86,7 +101,15 @@ func (c *Credentials) current() (tls.Certificate, *x509.CertPool) {
 // Server returns a TLS 1.3 configuration that requires a client certificate signed by the CA and
 // accepted by admit.
 func (c *Credentials) Server(admit func(*x509.Certificate) error) *tls.Config {
-	config := func() *tls.Config {
+	return c.server(admit, false)
+}
+
+// PeerServer is like Server with [AnyNode], but removing a CA leaves the open connections alone, so that a
+// migration can finish. [Credentials.CloseLingering] closes them.
+func (c *Credentials) PeerServer() *tls.Config { return c.server(AnyNode, true) }
+
+func (c *Credentials) server(admit func(*x509.Certificate) error, mayLinger bool) *tls.Config {
+	config := func(conn net.Conn) *tls.Config {
 		pair, pool := c.current()
 		return &tls.Config{
 			MinVersion: tls.VersionTLS13, Certificates: []tls.Certificate{pair},
@@ -96,12 +119,15 @@ func (c *Credentials) Server(admit func(*x509.Certificate) error) *tls.Config {
 				if len(s.VerifiedChains) == 0 {
 					return errors.New("client certificate required")
 				}
-				return admit(s.PeerCertificates[0])
+				if err := admit(s.PeerCertificates[0]); err != nil {
+					return err
+				}
+				return c.track(conn, s.VerifiedChains, mayLinger)
 			},
 		}
 	}
-	base := config()
-	base.GetConfigForClient = func(*tls.ClientHelloInfo) (*tls.Config, error) { return config(), nil }
+	base := config(nil)
+	base.GetConfigForClient = func(hello *tls.ClientHelloInfo) (*tls.Config, error) { return config(hello.Conn), nil }
 	return base
 }
 

@@ -27,10 +27,18 @@ type Dependencies struct {
 	Tokens      Tokens
 	Migrations  Migrations
 	Source      Source
+	// Credentials is nil unless the host has joined a server.
+	Credentials Credentials
 	// Wake queues a VM for reconciliation.
 	Wake func(id string)
 	// ProbeAddress returns a *network.ConflictError if something else on the LAN has an IPv4 address.
 	ProbeAddress func(ctx context.Context, a netip.Addr) error
+}
+
+// Credentials keeps the host's certificate and CAs current. See membership.Keeper for the contract.
+type Credentials interface {
+	Report() *metalv1.HostCredentials
+	Renew(request metalv1.CredentialsRenewal)
 }
 
 // VMs validates and stores the desired state of VMs. See [vm.Manager] for the contract.

@@ -83,7 +83,7 @@ func newFixture(t *testing.T) *fixture {
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
 		Volumes: volumes, Restores: r.newRestores(volumes.Files), Exports: r.newExports(), StorageKeys: shared.New(shared.Config{Store: st}),
-		Failover: r.newFailover(st),
+		Failover: r.newFailover(st), Credentials: noCredentials{},
 		ProbeAddress: func(_ context.Context, a netip.Addr) error {
 			return &network.ConflictError{Address: a, Owner: "a gateway of the host"}
 		},
@@ -348,3 +348,9 @@ type omission struct{}
 var omit any = omission{}
 
 var errSecret = errors.New("open /var/lib/freehold/metald/vms/web-1/disk.0.qcow2: pid 4711 uid 200007: permission denied")
+
+// noCredentials accepts renewals, and reports nothing.
+type noCredentials struct{}
+
+func (noCredentials) Report() *metalv1.HostCredentials { return nil }
+func (noCredentials) Renew(metalv1.CredentialsRenewal) {}

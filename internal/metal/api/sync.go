@@ -21,6 +21,7 @@ type (
 		Body metalv1.Sync
 	}
 	syncOutput   struct{ Body metalv1.HostReport }
+	renewInput   struct{ Body metalv1.CredentialsRenewal }
 	regionOutput struct{ Body metalv1.Region }
 )
 
@@ -35,6 +36,16 @@ func (s *Server) registerSync() {
 		"A controller whose database may be out of date reads them before it replaces them."), s.region)
 	rest.Register(s.api, route("Host", http.MethodGet, "/v1/address-probe", "probe-address", 0, "Check whether a public address is in use on the LAN",
 		"The host does not claim the address. It returns 503 while its uplink is down."), s.probeAddress)
+	rest.Register(s.api, route("Host", http.MethodPost, "/v1/credentials/renew", "renew-credentials", http.StatusNoContent, "Renew the host's certificate and CAs",
+		"The host gets them from the server that it has joined, after it has responded. Its status shows the outcome."), s.renewCredentials)
+}
+
+func (s *Server) renewCredentials(_ context.Context, in *renewInput) (*struct{}, error) {
+	if s.Credentials == nil {
+		return nil, rest.Conflict("the host has not joined a server; replace its certificate files instead")
+	}
+	s.Credentials.Renew(in.Body)
+	return nil, nil
 }
 
 func (s *Server) region(ctx context.Context, _ *struct{}) (*regionOutput, error) {
@@ -50,7 +61,7 @@ func (s *Server) report(ctx context.Context, _ *FenceParam) (*syncOutput, error)
 	if err != nil {
 		return nil, notFoundAsUnavailable(err)
 	}
-	return &syncOutput{reportOf(report)}, nil
+	return &syncOutput{s.reportOf(report)}, nil
 }
 
 func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {
@@ -72,7 +83,7 @@ func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {
 	if err != nil {
 		return nil, notFoundAsUnavailable(err)
 	}
-	return &syncOutput{reportOf(report)}, nil
+	return &syncOutput{s.reportOf(report)}, nil
 }
 
 // notFoundAsUnavailable maps 404 to 503. The host routes name no resource that could be missing,
@@ -84,7 +95,7 @@ func notFoundAsUnavailable(err error) error {
 	return err
 }
 
-func reportOf(r host.SyncResponse) metalv1.HostReport {
+func (s *Server) reportOf(r host.SyncResponse) metalv1.HostReport {
 	out := metalv1.HostReport{
 		Capacity:        metalv1.HostCapacity{Total: r.Total, Available: r.Available},
 		VirtualMachines: make([]metalv1.VMReport, len(r.VirtualMachines)),
@@ -95,6 +106,9 @@ func reportOf(r host.SyncResponse) metalv1.HostReport {
 		Features:        r.Features,
 		SilentPeers:     r.SilentPeers,
 		LoadBalancers:   r.LoadBalancers,
+	}
+	if s.Credentials != nil {
+		out.Credentials = s.Credentials.Report()
 	}
 	for i, rec := range r.VirtualMachines {
 		out.VirtualMachines[i] = metalv1.VMReport{

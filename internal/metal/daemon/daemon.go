@@ -79,7 +79,8 @@ type daemon struct {
 	cfg         Config
 	logger      *slog.Logger
 	credentials *pki.Credentials
-	server      outbound.Origin // zero unless the host has joined a region
+	server      outbound.Origin    // zero unless the host has joined a region
+	keeper      *membership.Keeper // nil unless the host has joined a region
 
 	store        store.Store
 	spare        *headroom.File
@@ -181,7 +182,7 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		return rest.Serve(ctx, atlas, d.atlas.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.NamedAtlas(cfg.AtlasName))})
 	})
 	group.Go(func() error {
-		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.Server(pki.AnyNode)})
+		return rest.Serve(ctx, coordination, d.coordination.Handler(), rest.ServeOptions{Logger: d.logger, TLS: d.credentials.PeerServer()})
 	})
 	for _, run := range []func(context.Context) error{
 		d.controllers.Run, d.host.Run, d.images.Run, d.disks.Run, d.shared.Run, d.failover.Run,
@@ -190,8 +191,8 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		group.Go(func() error { return run(ctx) })
 	}
 	group.Go(func() error { return d.spare.Run(ctx, d.logger) })
-	if d.server.URL != nil {
-		group.Go(func() error { return membership.In(cfg.BaseDir).Run(ctx, d.logger, d.host.Unattended) })
+	if d.keeper != nil {
+		group.Go(func() error { return d.keeper.Run(ctx, d.logger, d.host.Unattended) })
 	}
 	d.logger.InfoContext(ctx, "serving", "atlas", atlas.Addr().String(), "coordination", coordination.Addr().String(), "startup_time", time.Since(start).String())
 	group.Go(func() error { return ready(atlas.Addr(), coordination.Addr()) })
@@ -396,9 +397,14 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		return err
 	}
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
+	var credentials api.Credentials
+	if d.server.URL != nil {
+		d.keeper = membership.NewKeeper(membership.In(cfg.BaseDir), d.credentials)
+		credentials = d.keeper
+	}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
-		Volumes: d.volumes, StorageKeys: d.shared, Failover: d.failover,
+		Volumes: d.volumes, StorageKeys: d.shared, Failover: d.failover, Credentials: credentials,
 		Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
 		Restores: &restore.Manager{
 			Store: d.store, Disks: d.disks, Exclusive: d.exports.Exclusive, WhileFrozen: d.controller.WhileFrozen, Exporting: d.exports.ActivePresent,

@@ -22,7 +22,7 @@ import (
 // buildMigrations creates both sides of migrations. The source serves transfers on l.
 func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token.Store) (*migration.Destination, *migration.Source, error) {
 	d.transfers = &transfer.Server{
-		Listener: l, TLS: d.credentials.Server(pki.AnyNode), Hypervisor: d.hypervisor, Connections: d.connections, Logger: d.logger,
+		Listener: l, TLS: d.credentials.PeerServer(), Hypervisor: d.hypervisor, Connections: d.connections, Logger: d.logger,
 		Ended: func(id string) { d.controllers.Wake(migration.SourceController, id) },
 	}
 	source := migration.NewSource(migration.SourceConfig{

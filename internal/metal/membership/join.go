@@ -73,15 +73,29 @@ func (d Dir) Join(ctx context.Context, r Request) (*Membership, error) {
 	if err != nil {
 		return nil, fmt.Errorf("join %s as %s: %w%s", region.URL, m.Name, err, trustHint(err))
 	}
-	if err := checkCertificate([]byte(issued.Certificate), key, []byte(issued.CA)); err != nil {
+	offered, err := parseIssued(issued, key)
+	if err != nil {
 		return nil, err
 	}
-	if ca, err := os.ReadFile(d.Files().CA); err == nil && string(ca) != issued.CA {
-		if err := r.refuse("belong to an earlier installation of the server, which had another CA"); err != nil {
-			return nil, err
-		}
+	if err := d.checkJoinedCA(r, offered); err != nil {
+		return nil, err
 	}
-	return m, d.save(m, issued, r.CAFile)
+	return m, d.save(m, offered, issued.Certificate, r.CAFile)
+}
+
+// checkJoinedCA returns an error unless r lets the host trust offered. Not even Force takes it back to a CA
+// that has been replaced, which may have leaked.
+func (d Dir) checkJoinedCA(r Request, offered trust) error {
+	trusted, err := d.loadTrust()
+	switch {
+	case err != nil:
+		return err
+	case trusted.retirement(offered) != nil:
+		return errRetiredCA
+	case len(trusted.cas) == 0 || trusted.leadsTo(offered):
+		return nil
+	}
+	return r.refuse("belong to an earlier installation or state of the server, which had another CA")
 }
 
 // refuse is called when joining would change the host's identity. It returns an error if the host has
@@ -145,7 +159,7 @@ func (d Dir) ensureKey() ([]byte, error) {
 	return key, atomicfile.Write(d.Files().Key, key, 0o600)
 }
 
-func (d Dir) save(m *Membership, issued atlasv1.Certificates, caFile string) error {
+func (d Dir) save(m *Membership, offered trust, certificate, caFile string) error {
 	if caFile != "" {
 		ca, err := os.ReadFile(caFile)
 		if err != nil {
@@ -155,11 +169,8 @@ func (d Dir) save(m *Membership, issued atlasv1.Certificates, caFile string) err
 			return fmt.Errorf("save the server's CA: %w", err)
 		}
 	}
-	if err := atomicfile.Write(d.Files().CA, []byte(issued.CA), 0o600); err != nil {
-		return fmt.Errorf("save the regional CA: %w", err)
-	}
-	if err := atomicfile.Write(d.Files().Certificate, []byte(issued.Certificate), 0o600); err != nil {
-		return fmt.Errorf("save the host certificate: %w", err)
+	if err := d.saveCredentials(offered, certificate); err != nil {
+		return err
 	}
 	return d.saveRecord(m)
 }

@@ -2,7 +2,6 @@
 package membership
 
 import (
-	"crypto/tls"
 	"encoding/json"
 	"errors"
 	"fmt"
@@ -72,20 +71,4 @@ func (d Dir) Connect(m *Membership) (*metal.Region, error) {
 	return metal.NewRegion(m.Registration.ServerURL, caFile, m.Fingerprint, func(fingerprint string) {
 		_ = d.repin(m.Fingerprint, fingerprint) // after a failure, the next connection tries again
 	})
-}
-
-// checkCertificate returns an error unless certificate is for key and signed by ca. All are PEM.
-func checkCertificate(certificate, key, ca []byte) error {
-	pair, err := tls.X509KeyPair(certificate, key)
-	if err != nil {
-		return fmt.Errorf("the server returned an invalid certificate: %w", err)
-	}
-	issuer, err := pki.ParseCertificate(ca)
-	if err == nil {
-		err = pair.Leaf.CheckSignatureFrom(issuer)
-	}
-	if err != nil {
-		return fmt.Errorf("the server returned a certificate that is not signed by the regional CA: %w", err)
-	}
-	return nil
 }

@@ -48,6 +48,10 @@ type server struct {
 	ca           *pki.CA
 	key          string
 	loseResponse bool
+	// others are the CAs to trust besides ca.
+	others pki.Bundle
+	// endorsements is sent to hosts. proof is the last one that a host has sent.
+	endorsements, proof string
 }
 
 func newServer(t *testing.T) *server {
@@ -75,7 +79,7 @@ func (s *server) replaceCA(t *testing.T) {
 func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 	s.mu.Lock()
 	defer s.mu.Unlock()
-	var in atlasv1.JoinRequest
+	var in atlasv1.RenewRequest // a join has the same CSR field
 	_ = json.NewDecoder(r.Body).Decode(&in)
 	csr, err := pki.ParseCSR([]byte(in.CSR))
 	if err != nil || s.key != "" && s.key != csr.Fingerprint {
@@ -84,12 +88,14 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		return
 	}
 	s.key = csr.Fingerprint
+	s.proof = in.Endorsement
 	if s.loseResponse {
 		s.loseResponse = false
 		panic(http.ErrAbortHandler)
 	}
 	certificate, _ := s.ca.Sign(csr.PublicKey, pki.Subject{Name: csr.Name, Role: pki.Node}, time.Now())
-	_ = json.NewEncoder(w).Encode(atlasv1.Certificates{Certificate: string(certificate), CA: string(s.ca.Certificate())})
+	cas := append(pki.Bundle{s.ca.X509()}, s.others...)
+	_ = json.NewEncoder(w).Encode(atlasv1.Certificates{Certificate: string(certificate), CA: string(cas.PEM()), Endorsements: s.endorsements})
 }
 
 func (s *server) request() Request {
@@ -210,7 +216,7 @@ func TestRenewalSchedule(t *testing.T) {
 		)
 		ctx, cancel := context.WithCancel(t.Context())
 		defer cancel()
-		d.run(ctx, slog.New(slog.NewTextHandler(&logs, nil)), func(context.Context) error {
+		d.run(ctx, slog.New(slog.NewTextHandler(&logs, nil)), nil, func(context.Context) error {
 			if times = append(times, time.Since(start)); len(times) == len(results) {
 				cancel()
 			}

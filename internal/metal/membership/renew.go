@@ -6,12 +6,10 @@ import (
 	"fmt"
 	"log/slog"
 	"os"
-	"sync"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client/metal"
-	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/retry"
 )
@@ -23,20 +21,6 @@ const (
 	// announceInterval is how long the server may ignore a host before the host calls it.
 	announceInterval = 20 * time.Second
 )
-
-// Run renews the host's certificate until ctx is done: whenever a third of its validity is left, and
-// at startup, to detect that the host was removed while it was down.
-//
-// It also renews while unattended, the time since the server's last poll, is long. That is how a server
-// whose database is older than the host's join learns of the host if no other one mentions it.
-func (d Dir) Run(ctx context.Context, logger *slog.Logger, unattended func() time.Duration) error {
-	var running sync.WaitGroup
-	running.Go(func() { d.run(ctx, logger, d.renew) })
-	running.Go(func() { announce(ctx, logger, unattended, d.renew) })
-	running.Go(func() { d.followServerKey(ctx) })
-	running.Wait()
-	return nil
-}
 
 // announce calls renew regularly while the host is unattended. It logs a lasting failure once an hour.
 func announce(ctx context.Context, logger *slog.Logger, unattended func() time.Duration, renew func(context.Context) error) {
@@ -67,7 +51,7 @@ func announce(ctx context.Context, logger *slog.Logger, unattended func() time.D
 	}
 }
 
-func (d Dir) run(ctx context.Context, logger *slog.Logger, renew func(context.Context) error) {
+func (d Dir) run(ctx context.Context, logger *slog.Logger, requested <-chan struct{}, renew func(context.Context) error) {
 	backoff := retry.NewBackOff(firstRetry, checkInterval)
 	for pending := true; ; {
 		wait := checkInterval
@@ -92,6 +76,8 @@ func (d Dir) run(ctx context.Context, logger *slog.Logger, renew func(context.Co
 		case <-ctx.Done():
 			return
 		case <-time.After(wait):
+		case <-requested:
+			pending = true
 		}
 	}
 }
@@ -106,8 +92,8 @@ func (d Dir) isDue() bool {
 	return err != nil || time.Until(c.NotAfter) <= c.NotAfter.Sub(c.NotBefore)/3
 }
 
-// renew replaces the certificate, but never the CA. It reads the membership anew, because the host
-// may have joined again.
+// renew replaces the certificate, and the CAs if the server is rotating them. It reads the membership anew,
+// because the host may have joined again.
 func (d Dir) renew(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -131,19 +117,30 @@ func (d Dir) renew(ctx context.Context) error {
 		return fmt.Errorf("create certificate request: %w", err)
 	}
 	current, _ := os.ReadFile(d.Files().Certificate) // a server that knows the host does not need it
-	issued, err := region.Renew(ctx, atlasv1.RenewRequest{CSR: string(csr), Certificate: string(current), APIPort: m.Registration.APIPort})
+	request := atlasv1.RenewRequest{CSR: string(csr), Certificate: string(current), APIPort: m.Registration.APIPort}
+	issued, err := region.Renew(ctx, request)
 	if err != nil {
 		return fmt.Errorf("request a certificate: %w", err)
 	}
-	ca, err := os.ReadFile(d.Files().CA)
+	offered, err := parseIssued(issued, key)
 	if err != nil {
-		return fmt.Errorf("read the regional CA: %w", err)
-	}
-	if err := checkCertificate([]byte(issued.Certificate), key, ca); err != nil {
 		return err
 	}
-	if err := atomicfile.Write(d.Files().Certificate, []byte(issued.Certificate), 0o600); err != nil {
-		return fmt.Errorf("save the host certificate: %w", err)
+	trusted, err := d.loadTrust()
+	if err != nil {
+		return err
 	}
-	return nil
+	if proof := trusted.retirement(offered); proof != nil {
+		request.Endorsement = string(pki.Bundle{proof}.PEM())
+		_, _ = region.Renew(ctx, request) // only to warn the server; the next renewal does that again
+		return errRetiredCA
+	}
+	if !trusted.leadsTo(offered) {
+		return errors.New(`the server returned a certificate that is not signed by the regional CA or a successor of it; ` +
+			`if the server was restored or installed again, run "metald join --force" with a new token`)
+	}
+	if err := trusted.checkClock(offered); err != nil {
+		return err
+	}
+	return d.saveCredentials(offered, issued.Certificate)
 }

@@ -9,6 +9,7 @@ import { Bar, Card, Facts, time } from "../ui.js";
 import { Usage } from "../usage.js";
 import { HostLoss } from "./failover.js";
 import { ActiveMigrations } from "./migrations.js";
+import { RegionCA, rotateRegionCA } from "./region-ca.js";
 
 /** @param {API.Host} host */
 const isReady = (host) => conditionOf(host, "Ready")?.status === "True";
@@ -98,6 +99,7 @@ function Cards({ names }) {
         `,
       )}
     </div>
+    <${RegionCA} />
   `;
 }
 
@@ -201,7 +203,7 @@ export const hostViews = {
     actions,
     bulk: ["Cordon", "Uncordon", "Delete"],
     BelowList: Cards,
-    listActions: () => [addHost],
+    listActions: () => [addHost, rotateRegionCA],
     tabs: () => ({ vms: ["Virtual machines", HostVMs] }),
     deletion: (target) => ({
       danger:
