@@ -33,7 +33,8 @@ func TestHowToPagesWork(t *testing.T) {
 	work := t.TempDir()
 	env = append(env, "FREEHOLD_DATA="+filepath.Join(home, "data"), "NETWORK="+networkOfMachines(t, env))
 	for _, page := range []string{
-		"create-a-tenant-from-files", "use-the-kubeconfig", "patch-machine-configurations", "upgrade-a-tenant", "restore-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "register-machines",
+		"create-a-tenant-from-files", "use-the-kubeconfig", "rotate-a-tenants-credentials", "patch-machine-configurations",
+		"upgrade-a-tenant", "restore-a-tenant", "approve-a-blocked-change", "scale-a-tenant", "register-machines",
 		"add-talos-extensions", "import-a-cluster",
 		"../tutorial/first-stream", "run-a-process", "store-and-forward", "roll-out-a-stream", "fail-over-a-stream", "give-a-stream-secrets", "enroll-a-node", "configure-a-fleet", "manage-resources",
 		"manage-from-git",

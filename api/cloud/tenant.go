@@ -93,6 +93,7 @@ type TenantStatus struct {
 	Addons               []AddonStatus    `json:"addons,omitempty" doc:"The health of the plugins and add-ons. Read-only."`
 	ObservedAddons       string           `json:"observedAddons,omitempty" doc:"An opaque digest of the add-ons that the AddonsNotReady condition refers to. Read-only."`
 	Scheduling           Scheduling       `json:"scheduling,omitempty" doc:"Where pods run unless a patch sets cluster.allowSchedulingOnControlPlanes: workers, or all once the cluster has run without workers. Read-only."`
+	Rotation             *Rotation        `json:"rotation,omitempty" doc:"The current or latest rotation of the CAs, keys and tokens. Read-only."`
 	Halts                []Halt           `json:"halts,omitempty" doc:"The updates, restarts and removals that have stopped to protect workloads."`
 	Conditions           []meta.Condition `json:"conditions,omitempty" doc:"Observations of the tenant's state, including Ready."`
 	ObservedGeneration   int64            `json:"observedGeneration,omitempty" doc:"The metadata.generation that the Ready condition was computed from."`

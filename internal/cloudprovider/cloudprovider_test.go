@@ -68,6 +68,25 @@ func TestTopology(t *testing.T) {
 	})
 }
 
+func TestRotationRenewsClient(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		e := providertest.New(t)
+		e.AddTenant("prod", providertest.Serve(t, providertest.Simulated()))
+		e.Start(cloudprovider.Controller{Sync: func(_ context.Context, p *cloudprovider.Pass) error {
+			p.After(time.Second)
+			return nil
+		}})
+		<-time.After(time.Minute)
+		atlastest.Edit(e.Region, cloud.Tenants, "prod", func(t *cloud.Tenant) {
+			t.Status.Rotation = &cloudv1.Rotation{Phase: cloudv1.RotationSwitching}
+		})
+		<-time.After(time.Minute)
+		if n := e.Connections.Load(); n != 2 {
+			t.Errorf("%d clients, want one before and one after the switch", n)
+		}
+	})
+}
+
 func TestPassIsConfinedToItsTenant(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		e := providertest.New(t)

@@ -45,6 +45,7 @@ type worker struct {
 
 	client       *kubeprobe.Client
 	connectedAt  time.Time
+	rotation     string // the tenant's rotation and its phase when client got its credentials
 	failingSince time.Time
 	// observed and recorded are those of the last pass; see [Pass].
 	observed map[string]time.Time
@@ -93,7 +94,11 @@ func (w *worker) sync(ctx context.Context, p *Pass) error {
 		w.observed = nil
 		return errSuspended
 	}
-	if w.client == nil || time.Since(w.connectedAt) > clientLifetime {
+	var rotation string
+	if r := p.Tenant.Status.Rotation; r != nil {
+		rotation = r.ID + "/" + string(r.Phase)
+	}
+	if w.client == nil || time.Since(w.connectedAt) > clientLifetime || rotation != w.rotation {
 		w.disconnect()
 		client, err := w.runner.Connect(ctx, p.Snapshot)
 		if err != nil {
@@ -102,6 +107,7 @@ func (w *worker) sync(ctx context.Context, p *Pass) error {
 		client.Close()
 		w.client = client.Multiplexed()
 		w.connectedAt = time.Now()
+		w.rotation = rotation
 	}
 	p.client = w.client
 	err := w.controller.Sync(ctx, p)

@@ -53,6 +53,7 @@ func (s *Server) buildAPI(context.Context) error {
 		Store: audited(s.Store), States: s.applies, Dialer: s.cloud.controllers.Access.Dialer,
 		Rules: s.cloudRules(),
 	})
+	cloudapi.RegisterRotation(api, audited(s.Store), s.cloud.controllers, identityapi.Caller)
 	cloudapi.RegisterSnapshotData(api, audited(s.Store), s.cloud.snapshots, identityapi.Caller)
 	applyapi.Register(api, applyapi.Config{Store: s.Store, Applies: s.applies, Planner: s.cloud.controllers, Caller: identityapi.Caller})
 	s.serveAtlas(api)

@@ -255,7 +255,7 @@ func (s *session) peerSession(node string) (*session, error) {
 		m.mu.Unlock()
 		switch {
 		case !named: // Try the next machine.
-		case up && t.cluster == s.cluster:
+		case up && t.cluster == s.cluster && s.trustsPeer(t):
 			return t, nil
 		case up || maintenance:
 			return nil, status.Error(codes.Unavailable, `connection error: desc = "transport: authentication handshake failed: tls: failed to verify certificate: x509: certificate signed by unknown authority"`)

@@ -212,6 +212,7 @@ func (s *session) activate(cfg config.Provider) {
 		oldID := network.AddressID(linkName, netip.PrefixFrom(before, 8))
 		s.drop(network.NewAddressStatus(network.NamespaceName, oldID).Metadata())
 	}
+	_, _ = s.renewAPID() // A worker tries again at the next handshake.
 	s.putConfig()
 	s.m.changed()
 }

@@ -1,6 +1,7 @@
 package talosim
 
 import (
+	"cmp"
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
@@ -10,7 +11,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/siderolabs/crypto/x509"
+	"github.com/siderolabs/talos/pkg/machinery/config"
 
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
@@ -23,7 +24,7 @@ type clusterRecord struct {
 	Objects json.RawMessage `json:"objects,omitempty"`
 }
 
-// cluster is the state shared by machines with the same OS CA. It represents the data that etcd
+// cluster is the state shared by machines with the same cluster ID. It represents the data that etcd
 // replicates, which survives as long as any member's disk does.
 type cluster struct {
 	sim  *Sim
@@ -32,6 +33,8 @@ type cluster struct {
 	// notify signals any change to the membership, a machine or a Kubernetes object.
 	notify notifier
 	peers  peers
+	// kubeletIssuers holds the CA of each kubelet's certificate. Only run uses it.
+	kubeletIssuers map[string][]byte
 
 	mu      sync.Mutex
 	members []member
@@ -40,14 +43,15 @@ type cluster struct {
 	saveMu  sync.Mutex
 }
 
-// clusterID returns a fingerprint of the OS CA, which control planes and workers share.
-func clusterID(ca *x509.PEMEncodedCertificateAndKey) string {
-	sum := sha256.Sum256(ca.Crt)
+// clusterID returns a fingerprint of the cluster's ID or, if cfg has none, of its OS CA.
+func clusterID(cfg config.Provider) string {
+	sum := sha256.Sum256([]byte(cmp.Or(cfg.Cluster().ID(), string(cfg.Machine().Security().IssuingCA().Crt))))
 	return hex.EncodeToString(sum[:12])
 }
 
 func newCluster(s *Sim, r *clusterRecord) *cluster {
 	c := &cluster{sim: s, id: r.ID, members: r.Members, seen: r.Seen, pending: map[string]time.Time{}}
+	c.kubeletIssuers = map[string][]byte{}
 	c.peers.byAddr = map[netip.Addr]remote{}
 	c.kube = kubeapi.NewStore(r.Objects, c.notify.broadcast)
 	s.wg.Go(func() { c.run(s.ctx) })

@@ -12,7 +12,10 @@
 //   - A config that names a missing install disk is accepted, and the machine reboots into
 //     maintenance mode. An installed machine reports the schematic of its installer image.
 //   - The API port is closed between maintenance mode and the first configured boot. A worker's API
-//     opens only once a control plane with the same CA and token is running.
+//     opens only once a control plane with an accepted CA and the same token is running.
+//   - A worker's API accepts the CAs that the control plane accepted when it last issued the worker's
+//     certificate. A kubelet reports only while it and an API server accept each other's CA. It gets
+//     a new certificate, with the bootstrap token, once its own machine no longer accepts the old one.
 //   - Roles come from the client certificate. Reading the machine config requires os:admin.
 //   - Control planes proxy requests to the nodes in the request metadata; workers do not.
 //   - Control planes stay in the booting stage, with etcd Preparing, until one is bootstrapped. The
@@ -56,7 +59,8 @@
 //     that range takes effect whatever link it names. The hostname also takes effect. Other network
 //     settings and disk encryption are accepted and ignored.
 //   - Packet loss is simulated above TCP: connections are accepted but carry no data.
-//   - A machine's cluster identity follows a CA change only at the next boot.
+//   - Machines with the same cluster.id form a cluster. The etcd and aggregator CAs and the service
+//     account key have no effect, and a restart of the simulator forgets the kubelets' certificates.
 //   - Most RPCs for files, packet capture, images and cgroups are unimplemented or return nothing. The
 //     META partition can be written, but its values have no effect and cannot be deleted.
 package talosim

@@ -10,7 +10,7 @@ import (
 	"syscall"
 
 	"github.com/google/uuid"
-	"github.com/siderolabs/crypto/x509"
+	configdoc "github.com/siderolabs/talos/pkg/machinery/config/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/machine"
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
 	"google.golang.org/grpc/codes"
@@ -89,7 +89,7 @@ type State struct {
 	// SystemDisk is the path of the disk that Talos is installed on.
 	SystemDisk string `json:"systemDisk,omitempty"`
 	Schematic  string `json:"schematic,omitempty"`
-	// Cluster is the fingerprint of the OS CA, which identifies the cluster.
+	// Cluster is a fingerprint that identifies the cluster.
 	Cluster     string `json:"cluster,omitempty"`
 	ClusterName string `json:"clusterName,omitempty"`
 	// Endpoint is the cluster endpoint in the active config.
@@ -247,9 +247,8 @@ type view struct {
 	version  string
 	// online is true if other machines can reach this one.
 	online bool
-	// trustd is the CA that signs worker certificates, or nil if trustd is not running.
-	trustd *x509.PEMEncodedCertificateAndKey
-	token  string
+	// trustd has the CA and the token for worker certificates. It is nil if trustd is not running.
+	trustd configdoc.Security
 	// etcd is the ID of the running member, or 0.
 	etcd    uint64
 	stage   runtime.MachineStage
@@ -269,7 +268,7 @@ func (m *Machine) view() (view, bool) {
 	v := view{
 		m: m, cluster: s.cluster, addr: m.Address(), hostname: s.hostname, nodeID: s.nodeID,
 		role: s.cfg.Machine().Type(), version: m.versionLocked(), online: m.link == linkUp && !s.ended,
-		token: s.cfg.Machine().Security().Token(), etcd: s.etcd, stage: s.stage, session: s,
+		etcd: s.etcd, stage: s.stage, session: s,
 		kubeletImage: s.kubeletImage, apiserverImage: s.apiserverImage,
 	}
 	_, hangs := m.faults[HangKubelet]
@@ -278,7 +277,7 @@ func (m *Machine) view() (view, bool) {
 		v.kubeletImage = "" // To the cluster, a kubelet that does not report is a stopped one.
 	}
 	if s.trustd {
-		v.trustd = s.cfg.Machine().Security().IssuingCA()
+		v.trustd = s.cfg.Machine().Security()
 	}
 	return v, true
 }

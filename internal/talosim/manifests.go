@@ -23,8 +23,9 @@ func manifestsOf(cfg config.Provider) map[string]string {
 	}
 	c := cfg.Cluster()
 	out := map[string]string{
-		"00-kubelet-bootstrapping-token": `{"apiVersion":"v1","kind":"Secret","metadata":{"namespace":"kube-system","name":"bootstrap-token-` + c.Token().ID() + `"}}`,
-		"11-kube-config-in-cluster":      `{"apiVersion":"v1","kind":"ConfigMap","metadata":{"namespace":"kube-system","name":"kubeconfig-in-cluster"}}`,
+		"00-kubelet-bootstrapping-token": `{"apiVersion":"v1","kind":"Secret","metadata":{"namespace":"kube-system","name":"bootstrap-token-` + c.Token().ID() + `"},` +
+			`"stringData":{"token-secret":"` + c.Token().Secret() + `"}}`,
+		"11-kube-config-in-cluster": `{"apiVersion":"v1","kind":"ConfigMap","metadata":{"namespace":"kube-system","name":"kubeconfig-in-cluster"}}`,
 	}
 	if c.Proxy().Enabled() {
 		out["10-kube-proxy"] = workload("DaemonSet", "kube-proxy", c.Proxy().Image())

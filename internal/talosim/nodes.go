@@ -62,9 +62,11 @@ func (c *cluster) reconcileNodes(now time.Time) time.Time {
 		}
 		return false
 	}
+	apiServers := apiServerConfigs(views)
+	c.publishRootCA(apiServers)
 	alive := map[string]bool{}
 	for _, v := range views {
-		if v.kubeletImage == "" || !v.online {
+		if v.kubeletImage == "" || !v.online || !c.kubeletAuthenticates(v, apiServers) {
 			continue
 		}
 		alive[v.hostname] = true

@@ -87,11 +87,10 @@ func (p *peers) views(c *cluster) (list []view) {
 			continue
 		}
 		state := r.last.Machine
-		security := r.config.Machine().Security()
 		m := &Machine{rec: &record{MachineSpec: state.Spec}}
 		v := view{
 			m: m, cluster: c, addr: addr, hostname: state.Hostname, nodeID: state.NodeID, role: r.config.Machine().Type(),
-			version: state.Version, online: true, token: security.Token(), etcd: state.Etcd, stage: state.Stage,
+			version: state.Version, online: true, etcd: state.Etcd, stage: state.Stage,
 			kubeletImage: state.KubeletImage, apiserverImage: state.APIServerImage,
 			session: &session{m: m, cfg: r.config, bootID: state.BootID, stage: state.Stage, services: []*service{
 				{id: "apid", state: stateRunning, healthy: state.APIDHealthy},
@@ -99,7 +98,7 @@ func (p *peers) views(c *cluster) (list []view) {
 			}},
 		}
 		if state.Trustd {
-			v.trustd = security.IssuingCA()
+			v.trustd = r.config.Machine().Security()
 		}
 		list = append(list, v)
 	}

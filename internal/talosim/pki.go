@@ -12,6 +12,7 @@ import (
 
 	"github.com/siderolabs/crypto/x509"
 	"github.com/siderolabs/talos/pkg/machinery/config"
+	configdoc "github.com/siderolabs/talos/pkg/machinery/config/config"
 )
 
 // certificateTTL is the lifetime of server certificates.
@@ -96,27 +97,73 @@ func certPool(issuing *x509.PEMEncodedCertificateAndKey, accepted []*x509.PEMEnc
 	return p
 }
 
-// apidTLS returns the mutual TLS config of the machine API. It returns errNoTrustd if a worker
-// cannot get its first certificate yet.
+// apidIdentity is the certificate of the machine API, and the CAs whose clients it accepts.
+type apidIdentity struct {
+	inputs   string // see apidInputs
+	issuedAt time.Time
+	cert     *tls.Certificate
+	// issuer is the security section that the identity came from: a control plane's own, and for a
+	// worker that of the trustd that signed its certificate.
+	issuer configdoc.Security
+}
+
+// apidInputs describes everything whose change makes Talos renew the identity.
+func (s *session) apidInputs(security configdoc.Security) string {
+	inputs := fmt.Sprint(string(security.IssuingCA().Crt), security.Token(), security.CertSANs(), s.m.Address(), s.nodename())
+	for _, ca := range security.AcceptedCAs() {
+		inputs += string(ca.Crt)
+	}
+	return inputs
+}
+
+// renewAPID returns the identity of the machine API, after renewing it if its inputs have changed or
+// half of its lifetime is over. If that fails, the old one stays in use. It returns errNoTrustd if a
+// worker cannot get its first certificate yet.
+func (s *session) renewAPID() (apidIdentity, error) {
+	s.identityMu.Lock()
+	defer s.identityMu.Unlock()
+	cfg, _ := s.config()
+	own := cfg.Machine().Security()
+	next := apidIdentity{inputs: s.apidInputs(own), issuedAt: s.m.now(), issuer: own}
+	if next.inputs == s.identity.inputs && next.issuedAt.Before(s.identity.issuedAt.Add(certificateTTL/2)) {
+		return s.identity, nil
+	}
+	var err error
+	if !cfg.Machine().Type().IsControlPlane() {
+		next.issuer, err = s.findTrustd(own)
+	}
+	if err == nil {
+		name := s.nodename()
+		dns, ips := splitSANs(own.CertSANs())
+		ips = append(ips, s.m.Address().AsSlice(), net.IPv4(127, 0, 0, 1))
+		next.cert, err = serverCertificate(next.issuer.IssuingCA(), next.issuedAt, name, append(dns, name), ips)
+	}
+	if err == nil {
+		s.identity = next
+	}
+	if s.identity.cert == nil {
+		return apidIdentity{}, err
+	}
+	return s.identity, nil
+}
+
+// apidTLS returns the mutual TLS config of the machine API, or the error of [session.renewAPID].
 func (s *session) apidTLS() (*tls.Config, error) {
-	cache := &certificateCache{issue: s.apidCertificate}
-	if _, err := cache.get(s); err != nil {
+	if _, err := s.renewAPID(); err != nil {
 		return nil, err
 	}
 	return &tls.Config{
 		MinVersion: tls.VersionTLS13,
 		GetConfigForClient: func(*tls.ClientHelloInfo) (*tls.Config, error) {
-			cert, err := cache.get(s)
+			identity, err := s.renewAPID()
 			if err != nil {
 				return nil, err
 			}
-			cfg, _ := s.config()
-			security := cfg.Machine().Security()
 			return &tls.Config{
 				MinVersion:   tls.VersionTLS13,
-				Certificates: []tls.Certificate{*cert},
+				Certificates: []tls.Certificate{*identity.cert},
 				ClientAuth:   tls.RequireAndVerifyClientCert,
-				ClientCAs:    certPool(security.IssuingCA(), security.AcceptedCAs()),
+				ClientCAs:    certPool(identity.issuer.IssuingCA(), identity.issuer.AcceptedCAs()),
 				Time:         s.m.now,
 				NextProtos:   []string{"h2"},
 			}, nil
@@ -124,30 +171,26 @@ func (s *session) apidTLS() (*tls.Config, error) {
 	}, nil
 }
 
-func (s *session) apidCertificate(cfg config.Provider) (*tls.Certificate, error) {
-	ca := cfg.Machine().Security().IssuingCA()
-	if !cfg.Machine().Type().IsControlPlane() {
-		ca = s.trustdCA(cfg.Machine().Security().Token())
-		if ca == nil {
-			return nil, errNoTrustd
-		}
-	}
-	name := s.nodename()
-	dns, ips := splitSANs(cfg.Machine().Security().CertSANs())
-	return serverCertificate(ca, s.m.now(), name, append(dns, name), append(ips, s.m.Address().AsSlice(), net.IPv4(127, 0, 0, 1)))
-}
-
-// trustdCA returns the CA of a reachable control plane that accepts token, or nil.
-func (s *session) trustdCA(token string) *x509.PEMEncodedCertificateAndKey {
+// findTrustd returns the security section of a reachable control plane that has the worker's token, and
+// whose CA the worker accepts.
+func (s *session) findTrustd(worker configdoc.Security) (configdoc.Security, error) {
 	if !s.m.online() {
-		return nil
+		return nil, errNoTrustd
 	}
 	for _, v := range s.cluster.views() {
-		if v.online && v.trustd != nil && v.token == token {
-			return v.trustd
+		if v.online && v.trustd != nil && v.trustd.Token() == worker.Token() && trusts(worker.IssuingCA(), worker.AcceptedCAs(), v.trustd.IssuingCA().Crt) {
+			return v.trustd, nil
 		}
 	}
-	return nil
+	return nil, errNoTrustd
+}
+
+// trustsPeer reports whether the machine APIs of s and peer accept each other's CA.
+func (s *session) trustsPeer(peer *session) bool {
+	ours, errOurs := s.renewAPID()
+	theirs, errTheirs := peer.renewAPID()
+	accepts := func(a, b configdoc.Security) bool { return trusts(a.IssuingCA(), a.AcceptedCAs(), b.IssuingCA().Crt) }
+	return errOurs == nil && errTheirs == nil && accepts(ours.issuer, theirs.issuer) && accepts(theirs.issuer, ours.issuer)
 }
 
 // kubeCertificate issues the serving certificate of the Kubernetes API.

@@ -41,6 +41,9 @@ type session struct {
 	streamCtx     context.Context
 	cancelStreams context.CancelFunc
 
+	identityMu sync.Mutex
+	identity   apidIdentity
+
 	apiMu     sync.Mutex
 	api       *grpc.Server
 	apiClosed bool

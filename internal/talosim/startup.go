@@ -13,7 +13,7 @@ import (
 
 // bootConfigured attaches a configured machine to its cluster and starts its services.
 func (s *session) bootConfigured(cfg config.Provider) {
-	c := s.m.sim.cluster(clusterID(cfg.Machine().Security().IssuingCA()))
+	c := s.m.sim.cluster(clusterID(cfg))
 	s.m.mu.Lock()
 	s.cfg = cfg
 	s.cluster = c

@@ -48,6 +48,7 @@ func Register(r *resource.Registry) (commands []*cobra.Command, actions map[stri
 		"restore":  {a.restoreCommand()},
 		"import":   {a.importCommand()},
 		"rollback": {a.rollbackCommand()},
+		"rotate":   {a.rotateCommand()},
 	}
 }
 

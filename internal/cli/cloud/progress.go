@@ -63,6 +63,9 @@ func (p *progress) observeTenant(t *cloudv1.Tenant, now time.Time) []ui.Note {
 	if p.deleting() {
 		return append(notes, p.newProblems(t)...)
 	}
+	if text := rotationText(t); text != "" && text != rotationText(old) {
+		notes = append(notes, ui.Note{Text: text})
+	}
 	if text := rolloutText(t); text != "" && text != rolloutText(old) {
 		notes = append(notes, ui.Note{Text: text})
 	}
@@ -86,6 +89,14 @@ func (p *progress) observeTenant(t *cloudv1.Tenant, now time.Time) []ui.Note {
 func isReady(t *cloudv1.Tenant) bool {
 	c := meta.FindCondition(t.Status.Conditions, meta.ConditionReady)
 	return c != nil && c.Status == meta.ConditionTrue
+}
+
+// rotationText describes a rotation that needs no help, or returns "".
+func rotationText(t *cloudv1.Tenant) string {
+	if c := meta.FindCondition(t.Status.Conditions, cloudv1.ConditionRotating); c != nil && c.Reason == cloudv1.ReasonRotating {
+		return "rotation: " + c.Message
+	}
+	return ""
 }
 
 // rolloutText describes a healthy rollout, or returns "".
@@ -127,10 +138,12 @@ func problems(conditions []meta.Condition, all bool) []string {
 		case cloudv1.ConditionApplied:
 			inProgress := c.Reason == cloudv1.ReasonApplying || c.Reason == cloudv1.ReasonUpdating || c.Reason == cloudv1.ReasonResetting
 			pending := c.Reason == cloudv1.ReasonWaiting || c.Reason == cloudv1.ReasonQueued
-			routine := inProgress || (pending && !all)
+			routine := inProgress || c.Reason == cloudv1.ReasonRotating || (pending && !all)
 			bad = c.Status == meta.ConditionFalse && c.Message != "" && !routine
 		case cloudv1.ConditionAddonsNotReady:
 			bad = c.Status == meta.ConditionTrue && (all || c.Reason != cloudv1.ReasonAddonProgressing)
+		case cloudv1.ConditionRotating:
+			bad = c.Status == meta.ConditionTrue && (all || c.Reason == cloudv1.ReasonWaiting)
 		case cloudv1.ConditionUpdating:
 			bad = c.Reason == cloudv1.ReasonStopped
 		case cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,

@@ -46,7 +46,7 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionAddonsNotReady, cloudv1.ConditionAPINotReady, cloudv1.ConditionApplied, cloudv1.ConditionBlocked, cloudv1.ConditionCAExpiring,
 		cloudv1.ConditionCNIMissing, cloudv1.ConditionDrifted, cloudv1.ConditionEndpointNotRedundant, cloudv1.ConditionEtcdUnhealthy,
 		cloudv1.ConditionHalted, cloudv1.ConditionJoining, cloudv1.ConditionMachinesMissing, cloudv1.ConditionMachinesUnreachable,
-		cloudv1.ConditionPaused, cloudv1.ConditionQuorumAtRisk, cloudv1.ConditionRepairing,
+		cloudv1.ConditionPaused, cloudv1.ConditionQuorumAtRisk, cloudv1.ConditionRepairing, cloudv1.ConditionRotating,
 		cloudv1.ConditionSnapshotsFailing, cloudv1.ConditionTalosVersionAhead, cloudv1.ConditionUpdating,
 		cloudv1.ConditionLoadBalancersDegraded, cloudv1.ConditionTopologyDegraded, cloudv1.ConditionVolumesDegraded,
 	},
@@ -75,6 +75,8 @@ var TenantInfo = &resource.Info{
 		cloudv1.ConditionRepairing + "/" + cloudv1.ReasonRepairBlocked:     meta.HealthWarning,
 		cloudv1.ConditionRepairing + "/" + cloudv1.ReasonReplacementFailed: meta.HealthWarning,
 		cloudv1.ConditionRepairing + "/" + cloudv1.ReasonTooManyFailures:   meta.HealthWarning,
+
+		cloudv1.ConditionRotating + "/" + cloudv1.ReasonWaiting: meta.HealthWarning,
 
 		cloudv1.ConditionUpdating + "/" + cloudv1.ReasonStopped: meta.HealthFailing,
 		applied + cloudv1.ReasonApplyFailed:                     meta.HealthFailing,
@@ -136,6 +138,7 @@ func Tenants(rules cloud.Rules, planner Planner) resource.Kind {
 			s.ConfigContract = old.ConfigContract
 			s.Customized = old.Customized
 			s.Scheduling = old.Scheduling
+			s.Rotation = old.Rotation
 			s.Addons = old.Addons
 			s.ObservedAddons = old.ObservedAddons
 			s.LoadBalancerAddress = old.LoadBalancerAddress

@@ -159,20 +159,32 @@ func (s *Service) project(ctx context.Context, uid string) (*projection, error) 
 // memory. It returns ErrNoSecrets before the first apply, and store.ErrNotFound if the tenant does
 // not exist.
 func (s *Service) TenantSecrets(ctx context.Context, tenant string) (*talos.Secrets, error) {
-	var uid string
-	err := s.Store.View(ctx, func(r store.Reader) error {
-		t, err := cloud.Tenants.Get(r, tenant)
-		if err == nil {
-			uid = t.UID
-		}
+	var t *cloud.Tenant
+	err := s.Store.View(ctx, func(r store.Reader) (err error) {
+		t, err = cloud.Tenants.Get(r, tenant)
 		return err
 	})
 	if err != nil {
 		return nil, fmt.Errorf("tenant %q: %w", tenant, err)
 	}
-	if known, ok := s.secrets.Load(uid); ok {
-		return known.(*talos.Secrets), nil
+	rotation := t.Status.Rotation
+	cached, _ := s.secrets.Load(t.UID)
+	secrets, ok := cached.(*talos.Secrets)
+	if !ok || !secrets.IsCurrent(rotation) { // Another replica may have rotated them.
+		if secrets, err = s.loadSecrets(ctx, t.UID); err != nil {
+			return nil, err
+		}
+		if !secrets.IsCurrent(rotation) {
+			return nil, fmt.Errorf("the secrets of tenant %q changed while they were being loaded", tenant)
+		}
 	}
+	current := secrets.During(rotation)
+	s.secrets.CompareAndSwap(t.UID, secrets, current)
+	return current, nil
+}
+
+// loadSecrets returns the secrets in the current state, and caches them.
+func (s *Service) loadSecrets(ctx context.Context, uid string) (*talos.Secrets, error) {
 	// The pull continues if ctx is canceled, so that the next caller finds the result cached.
 	result := s.pulls.DoChan(uid, func() (p any, err error) {
 		err = panics.Catch(func() (err error) {

@@ -4,7 +4,6 @@ import (
 	"encoding/json"
 	"fmt"
 	"slices"
-	"time"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/provider"
@@ -25,11 +24,10 @@ type ConfiguredMachine struct {
 // that creates the tenant.
 func (s *Service) SeedState(tx store.Tx, t *cloud.Tenant, secrets *talos.Secrets, machines []ConfiguredMachine) error {
 	type object = map[string]any
-	ca, cert, key, err := secrets.ClientCredentials(365 * 24 * time.Hour)
+	client, err := clientConfiguration(secrets)
 	if err != nil {
-		return fmt.Errorf("issue a client certificate for OpenTofu: %w", err)
+		return err
 	}
-	client := object{"ca_certificate": ca, "client_certificate": cert, "client_key": key}
 	resource := func(kind, name string, instances ...object) object {
 		return object{"mode": "managed", "type": kind, "name": name, "provider": `provider["registry.opentofu.org/siderolabs/talos"]`, "instances": instances}
 	}

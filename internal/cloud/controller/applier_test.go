@@ -13,6 +13,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/apply/applytest"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -45,6 +46,7 @@ type fakeApplier struct {
 // fakeState is the OpenTofu state of a tenant. Only the tenant's current run uses it.
 type fakeState struct {
 	secrets  *talos.Secrets
+	prepared *talos.Secrets
 	machines map[string]fakeMachine // by slot
 	// instances holds the OpenStack servers by slot. Each is a simulated machine.
 	instances map[string]apply.ProvisionedMachine
@@ -341,6 +343,33 @@ func (a *fakeApplier) HasBacklog() bool {
 
 func (a *fakeApplier) TenantSecrets(ctx context.Context, tenant string) (*talos.Secrets, error) {
 	return a.fixture.secrets.TenantSecrets(ctx, tenant)
+}
+
+func (a *fakeApplier) SetSecrets(_ context.Context, t *cloud.Tenant, secrets, prepared *talos.Secrets, commit func(store.Tx) error) error {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if a.runs[t.UID] != nil {
+		return apply.ErrRunning
+	}
+	err := a.updateRecord(t.UID, func(tx store.Tx, rec *apply.Record) error {
+		rec.Applied = ""
+		return commit(tx)
+	})
+	if err == nil {
+		a.states[t.UID].secrets = secrets
+		a.states[t.UID].prepared = prepared
+		a.fixture.secrets.publish(t.Name, secrets)
+	}
+	return err
+}
+
+func (a *fakeApplier) PreparedSecrets(_ context.Context, t *cloud.Tenant) (*talos.Secrets, error) {
+	a.mu.Lock()
+	defer a.mu.Unlock()
+	if prepared := a.states[t.UID].prepared; prepared != nil {
+		return prepared, nil
+	}
+	return nil, store.ErrNotFound
 }
 
 func (*fakeApplier) Settle(context.Context, string, string) error { return nil }

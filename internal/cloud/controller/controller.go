@@ -1,18 +1,19 @@
 // Package controller assembles the controllers that reconcile tenants and machines.
 //
-// The tenant controller is built from seven packages; converge lists the order of their steps. Each
+// The tenant controller is built from eight packages; converge lists the order of their steps. Each
 // takes a read-only [cluster.Snapshot] and documents its outputs in its package comment:
 //
 //	rollback   pauses a tenant whose cluster is newer than the database
 //	join       bootstraps etcd, and reconfigures machines that have lost their configuration
 //	allocate   binds machines to slots and selects the ones to remove
 //	removal    takes machines out of etcd, resets them and releases them
+//	rotation   replaces the CAs, keys and tokens
 //	rollout    upgrades and reconfigures running machines
 //	manifest   updates kube-proxy and the other bootstrap manifests
 //	provision  renders the OpenTofu configuration and applies it
 //
 // The tenant controller owns a tenant's controlPlaneEndpoint, loadBalancerAddress and observedInputs, and the Applied,
-// Blocked, Drifted, EndpointNotRedundant, Joining, MachinesMissing, Paused and Updating conditions.
+// Blocked, Drifted, EndpointNotRedundant, Joining, MachinesMissing, Paused, Rotating and Updating conditions.
 // It also owns the tenant's difference. More controllers run independently:
 //
 //	probe      observes machines
@@ -59,6 +60,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/restore"
 	"freehold.dev/freehold/internal/cloud/controller/rollback"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
+	"freehold.dev/freehold/internal/cloud/controller/rotation"
 	"freehold.dev/freehold/internal/cloud/controller/snapshots"
 	"freehold.dev/freehold/internal/cloud/controller/status"
 	"freehold.dev/freehold/internal/cloud/etcdarchive"
@@ -78,6 +80,7 @@ const proberName = "prober"
 type Applier interface {
 	provision.Applier
 	access.Secrets
+	rotation.Vault
 	Erase(ctx context.Context, uid string) error
 	Plan(ctx context.Context, spec apply.Spec) (*apply.Plan, error)
 	RestoreState(ctx context.Context, spec apply.Spec, version int64, by string) (*apply.StateInfo, error)
@@ -145,6 +148,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		remover:     removal.Remover{Store: cfg.Store, Access: clients, Modules: cfg.Modules, Logger: cfg.Logger, Timing: cfg.Timing},
 		joiner:      join.Joiner{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing, Started: time.Now()},
 		updater:     rollout.Updater{Store: cfg.Store, Access: clients, Resolver: cfg.Resolver, Logger: cfg.Logger, Timing: cfg.Timing},
+		rotator:     rotation.Rotator{Store: cfg.Store, Vault: cfg.Applier, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		manifests:   manifest.Syncer{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing},
 		provisioner: provision.Provisioner{Applier: cfg.Applier, Modules: cfg.Modules, Timing: cfg.Timing},
 	}
@@ -272,6 +276,11 @@ func (c *Controllers) VolumesAtRisk(ctx context.Context, tenant string) []cloudv
 	})
 	atRisk, _ := restore.VolumesAtRisk(ctx, c.Access, machines) // The restore inspects each machine again before wiping it.
 	return atRisk
+}
+
+// AdoptSecrets calls [rotation.Rotator.Adopt].
+func (c *Controllers) AdoptSecrets(ctx context.Context, tenant string, creds *machineapi.Credentials, user string) (*cloudv1.Rotation, error) {
+	return c.tenant.rotator.Adopt(ctx, tenant, creds, user)
 }
 
 // Surplus returns the machines that the controllers would remove from s, which need not be stored.

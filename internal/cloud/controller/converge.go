@@ -44,6 +44,7 @@ func (r *tenantReconciler) converge(ctx context.Context, s *cluster.Snapshot) (c
 		r.prepareRemovals,
 		r.abandonVMs,
 		r.baselineManifests,
+		r.rotateCredentials,
 		r.updateMachines,
 		r.syncManifests,
 		r.applyConfiguration,
@@ -175,6 +176,15 @@ func (r *tenantReconciler) abandonVMs(ctx context.Context, p *pass) (cluster.Res
 
 func (r *tenantReconciler) baselineManifests(ctx context.Context, p *pass) (cluster.Result, error) {
 	return cluster.Result{}, r.manifests.Baseline(ctx, p.snapshot)
+}
+
+func (r *tenantReconciler) rotateCredentials(ctx context.Context, p *pass) (cluster.Result, error) {
+	progress := r.rotator.Step(ctx, p.snapshot)
+	if progress.Advanced {
+		return cluster.Result{}, errStartOver
+	}
+	p.constraints.Rotation = progress.Unfinished
+	return progress.Result, ctx.Err()
 }
 
 func (r *tenantReconciler) updateMachines(ctx context.Context, p *pass) (cluster.Result, error) {

@@ -295,10 +295,11 @@ func doubtFinding(s *cluster.Snapshot, doubt *rollback.UnverifiedError) meta.Fin
 	}
 	if !s.Tenant.Deleting() && slices.ContainsFunc(doubt.Foreign, cluster.IsControlPlane) {
 		f.Type = meta.DifferenceUnverified
-		f.Message = "the control plane has certificates of another CA; the tenant's Talos CA may have been rotated, or its machines reused"
-		f.Accept.Refusal = fmt.Sprintf(`the cluster may still be running; export the etcd snapshots that you need, and run `+
-			`"freehold delete tenant %[1]s --keep-cluster"; if the CA was rotated, then run "freehold import tenant %[1]s --talosconfig FILE" `+
-			`with a talosconfig of the new CA`, s.Tenant.Name)
+		f.Message = "the control plane has certificates of another CA; the tenant's Talos CA may have been rotated, or its machines reused; " +
+			"after a rotation, " + cloud.AdoptTalosRemedy(s.Tenant.Name)
+		f.Accept.Refusal = fmt.Sprintf(`the cluster may still be running; if the CA was rotated, %s, or restore a later backup; `+
+			`otherwise export the etcd snapshots that you need, and run "freehold delete tenant %s --keep-cluster"`,
+			cloud.AdoptTalosRemedy(s.Tenant.Name), s.Tenant.Name)
 		return f
 	}
 	controlPlaneMayRun := slices.ContainsFunc(slices.Concat(doubt.Silent, doubt.Leaving), cluster.IsControlPlane)

@@ -37,11 +37,14 @@ func (r *env) backUpProd() (restore func()) {
 	old, pool := r.snapshot("prod"), r.unassigned()
 	state := r.applier.(*fakeApplier).states[old.Tenant.UID]
 	configured := maps.Clone(state.machines)
+	secrets := state.secrets
 	return func() {
 		r.Helper()
 		r.until("no apply runs", func() bool { return r.snapshot("prod").Apply.Run == nil })
 		r.whileStopped(func() {
 			state.machines = maps.Clone(configured)
+			state.secrets = secrets
+			r.applier.(*fakeApplier).fixture.secrets.publish("prod", secrets)
 			r.update(func(tx store.Tx) error {
 				uid := old.Tenant.UID
 				errs := []error{

@@ -21,6 +21,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/controller/removal"
 	"freehold.dev/freehold/internal/cloud/controller/rollback"
 	"freehold.dev/freehold/internal/cloud/controller/rollout"
+	"freehold.dev/freehold/internal/cloud/controller/rotation"
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/panics"
 	"freehold.dev/freehold/internal/kernel/reconcile"
@@ -35,6 +36,7 @@ type tenantReconciler struct {
 	remover     removal.Remover
 	joiner      join.Joiner
 	updater     rollout.Updater
+	rotator     rotation.Rotator
 	manifests   manifest.Syncer
 	provisioner provision.Provisioner
 	addons      *addons.Reconciler

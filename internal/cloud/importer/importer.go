@@ -47,7 +47,7 @@ var errRollback = errors.New("dry run")
 // Import creates the named tenant or, in a dry run, only checks that it could. It returns a
 // validation problem for a bad request, and [cloud.ErrRefused] if the cluster cannot be imported.
 func (im *Importer) Import(ctx context.Context, name string, req cloudv1.ImportRequest, dryRun bool) (*Plan, error) {
-	creds, hints, err := readTalosconfig(req.Talosconfig, req.Context, time.Now())
+	creds, hints, err := ReadTalosconfig(req.Talosconfig, req.Context, time.Now())
 	if err != nil {
 		return nil, resource.Invalid(field.Invalid(field.NewPath("talosconfig"), field.OmitValueType{}, err.Error()))
 	}

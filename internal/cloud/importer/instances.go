@@ -93,6 +93,9 @@ func (c *Cluster) unreadConsequences() (list []meta.Consequence) {
 // CheckEnforce returns [cloud.ErrRefused] if resuming the tenant would cut its machines off from the
 // control plane, or create an instance with the name of a running member. The two would share a Node.
 func (c *Cluster) CheckEnforce() error {
+	if err := c.checkSecrets(); err != nil {
+		return err
+	}
 	s := c.Stored
 	mayBeMember := func(m *cloud.Machine) bool { return !slices.Contains(c.left, m) }
 	replacement := cluster.Find(c.unknown, (*node).isControlPlane)

@@ -211,7 +211,7 @@ func TestReadTalosconfig(t *testing.T) {
 		{text: "context: a\ncontexts: {a: {endpoints: [b]}}", want: "must have a ca"},
 		{text: "[", want: "must be the contents"},
 	} {
-		_, addresses, err := readTalosconfig(c.text, c.context, time.Now().Add(c.after))
+		_, addresses, err := ReadTalosconfig(c.text, c.context, time.Now().Add(c.after))
 		if c.want == "" && (err != nil || !slices.Equal(addresses, []string{"10.0.0.1"})) || !strings.Contains(fmt.Sprint(err), c.want) {
 			t.Errorf("got %v, %v; want %q", addresses, err, c.want)
 		}

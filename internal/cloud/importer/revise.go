@@ -89,6 +89,9 @@ func includeMachine(g *cloud.NodeGroup, m *cloud.Machine, members []*cloud.Machi
 // would finish an upgrade or another change that only some machines have, the revision has pause
 // reasons. Accept returns [cloud.ErrRefused] if there is no such revision.
 func (c *Cluster) Accept() (*Revision, error) {
+	if err := c.checkSecrets(); err != nil {
+		return nil, err
+	}
 	if len(c.silent) > 0 {
 		m := c.silent[0]
 		unknown := "what it runs"
@@ -223,4 +226,19 @@ func (r *Revision) Description() string {
 	}
 	add("leave the tenant paused, because", r.PauseReasons)
 	return strings.Join(parts, "; ")
+}
+
+// checkSecrets returns [cloud.ErrRefused] if the control plane has credentials that the database lacks.
+// Enforcing the database would bring back the old ones, and accepting would store the new ones as patches.
+func (c *Cluster) checkSecrets() error {
+	for _, m := range c.Stored.ControlPlane() {
+		n := c.running[m.Name]
+		if n == nil {
+			continue
+		}
+		if names := c.Secrets.Foreign(n.config, c.Stored.RetiredSecrets()); len(names) > 0 {
+			return cloud.Refusedf("the cluster has rotated its %s since; first %s", strings.Join(names, ", "), cloud.AdoptRemedy(c.Stored.Tenant.Name))
+		}
+	}
+	return nil
 }

@@ -19,9 +19,9 @@ import (
 
 const maxTalosconfigSize = 1 << 20
 
-// readTalosconfig returns the credentials, endpoints and nodes of a context, by default the current
+// ReadTalosconfig returns the credentials, endpoints and nodes of a context, by default the current
 // one. Its errors never quote the keys.
-func readTalosconfig(text, context string, now time.Time) (creds machineapi.Credentials, addresses []string, err error) {
+func ReadTalosconfig(text, context string, now time.Time) (creds machineapi.Credentials, addresses []string, err error) {
 	var file struct {
 		Context  string
 		Contexts map[string]struct {

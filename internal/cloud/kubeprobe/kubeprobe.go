@@ -104,7 +104,8 @@ func explain(err error) string {
 	)
 	switch {
 	case errors.As(err, &unknown):
-		return "the server certificate is not from this tenant's CA; another service may be using the address"
+		return "the server certificate is not from this tenant's CA; another service may be using the address, " +
+			`or the CA was replaced (see --adopt in "freehold rotate tenant --help")`
 	case errors.As(err, &hostname):
 		return fmt.Sprintf("the server certificate is not valid for this host: %v", hostname)
 	case errors.Is(err, context.DeadlineExceeded):

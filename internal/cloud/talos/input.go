@@ -30,6 +30,7 @@ func InputOf(t *cloud.Tenant, objects []*cloud.ConfigPatch, g *cloud.NodeGroup) 
 		patches = append(patches, atlasPatch(cloud.GroupRole(g)))
 	}
 	patches = append(patches, layers...)
+	patches = append(patches, rotationPatches(t.Status.Rotation, cloud.GroupRole(g))...)
 	in := ConfigInput{
 		Cluster: t.Name, Endpoint: cloud.EndpointOf(t), Role: cloud.GroupRole(g),
 		TalosVersion: version, Contract: cloud.OlderContract(t, g), KubernetesVersion: t.Spec.KubernetesVersion, Patches: patches,

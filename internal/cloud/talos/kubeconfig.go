@@ -45,7 +45,7 @@ func (s *Secrets) KubernetesCredentials(commonName string, ttl time.Duration) (c
 	if err != nil {
 		return nil, nil, nil, fmt.Errorf("issue Kubernetes client certificate: %w", err)
 	}
-	return s.KubernetesCA(), pair.CrtPEM, pair.KeyPEM, nil
+	return append(s.KubernetesCA(), s.acceptedKubernetesCA...), pair.CrtPEM, pair.KeyPEM, nil
 }
 
 // Kubeconfig returns an admin kubeconfig with one cluster, context and user.

@@ -125,12 +125,9 @@ func hostnameOf(cfg config.Provider) (static string, mode nethelpers.AutoHostnam
 // returns "".
 func changedMembership(current, next config.Provider) string {
 	oldNetwork, newNetwork := current.Cluster().Network(), next.Cluster().Network()
-	oldCA, newCA := current.Cluster().IssuingCA(), next.Cluster().IssuingCA()
 	switch {
 	case current.Machine().Type().IsControlPlane() != next.Machine().Type().IsControlPlane():
 		return "role"
-	case oldCA != nil && newCA != nil && !slices.Equal(oldCA.Crt, newCA.Crt):
-		return "Kubernetes CA"
 	case !slices.Equal(oldNetwork.PodCIDRs(), newNetwork.PodCIDRs()):
 		return "pod network"
 	case !slices.Equal(oldNetwork.ServiceCIDRs(), newNetwork.ServiceCIDRs()):

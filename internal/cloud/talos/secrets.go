@@ -20,6 +20,8 @@ const serviceAccountKeyBits = 3072
 // Secrets are a cluster's root secrets. They print as "[secret]" everywhere.
 type Secrets struct {
 	bundle *secrets.Bundle
+	// Clients also trust these PEM certificates; see During.
+	acceptedTalosCA, acceptedKubernetesCA string
 }
 
 // NewSecrets generates cluster secrets. talosVersion has the format of [ConfigInput.TalosVersion].
@@ -66,7 +68,9 @@ func FromBundle(bundle *secrets.Bundle) (*Secrets, error) {
 func (s *Secrets) WithClock(now func() time.Time) *Secrets {
 	bundle := *s.bundle
 	bundle.Clock = clock(now)
-	return &Secrets{bundle: &bundle}
+	copied := *s
+	copied.bundle = &bundle
+	return &copied
 }
 
 type clock func() time.Time
@@ -126,7 +130,7 @@ func (s *Secrets) credentials(ttl time.Duration, roles role.Set) (ca, cert, key 
 	if err != nil {
 		return nil, nil, nil, fmt.Errorf("sign a Talos client certificate: %w", err)
 	}
-	return s.TalosCA(), pair.Crt, pair.Key, nil
+	return append(s.TalosCA(), s.acceptedTalosCA...), pair.Crt, pair.Key, nil
 }
 
 // clampTTL limits ttl, which must be positive, to the remaining lifetime of the issuer.

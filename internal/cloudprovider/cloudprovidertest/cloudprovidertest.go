@@ -7,6 +7,7 @@ import (
 	"log/slog"
 	"net/netip"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -38,6 +39,8 @@ type Env struct {
 	*atlastest.Region
 	t       testing.TB
 	targets sync.Map // tenant name to kubeprobe.Target
+	// Connections counts the clients that the controllers have asked for.
+	Connections atomic.Int64
 }
 
 // New starts a region. It works in virtual time.
@@ -79,6 +82,7 @@ func (e *Env) Start(controllers ...cloudprovider.Controller) (stop func()) {
 		Store: e.Store, Controllers: controllers,
 		Logger: slog.New(slog.NewTextHandler(e.t.Output(), &slog.HandlerOptions{Level: slog.LevelDebug})),
 		Connect: func(_ context.Context, s *cluster.Snapshot) (*kubeprobe.Client, error) {
+			e.Connections.Add(1)
 			target, _ := e.targets.Load(s.Tenant.Name)
 			return kubeprobe.NewClient(target.(kubeprobe.Target))
 		},

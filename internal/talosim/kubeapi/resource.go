@@ -39,6 +39,8 @@ var (
 	Nodes      = &Resource{Version: "v1", Plural: "nodes", Kind: "Node", Short: []string{"no"}, Type: corev1.Node{}}
 	Namespaces = &Resource{Version: "v1", Plural: "namespaces", Kind: "Namespace", Short: []string{"ns"}, Type: corev1.Namespace{}}
 	Pods       = &Resource{Version: "v1", Plural: "pods", Kind: "Pod", Namespaced: true, Short: []string{"po"}, Type: corev1.Pod{}}
+	ConfigMaps = &Resource{Version: "v1", Plural: "configmaps", Kind: "ConfigMap", Namespaced: true, Short: []string{"cm"}, Type: corev1.ConfigMap{}}
+	Secrets    = &Resource{Version: "v1", Plural: "secrets", Kind: "Secret", Namespaced: true, Type: corev1.Secret{}}
 	DaemonSets = &Resource{
 		Group: "apps", Version: "v1", Plural: "daemonsets", Kind: "DaemonSet", Namespaced: true,
 		Short: []string{"ds"}, Type: appsv1.DaemonSet{},
@@ -65,8 +67,8 @@ var PersistentVolumes = &Resource{Version: "v1", Plural: "persistentvolumes", Ki
 var resources = []*Resource{
 	Nodes, Namespaces, Pods, PodDisruptionBudgets,
 	{Version: "v1", Plural: "services", Kind: "Service", Namespaced: true, Short: []string{"svc"}, Type: corev1.Service{}},
-	{Version: "v1", Plural: "configmaps", Kind: "ConfigMap", Namespaced: true, Short: []string{"cm"}, Type: corev1.ConfigMap{}},
-	{Version: "v1", Plural: "secrets", Kind: "Secret", Namespaced: true, Type: corev1.Secret{}},
+	ConfigMaps,
+	Secrets,
 	{Version: "v1", Plural: "serviceaccounts", Kind: "ServiceAccount", Namespaced: true, Short: []string{"sa"}, Type: corev1.ServiceAccount{}},
 	{Version: "v1", Plural: "events", Kind: "Event", Namespaced: true, Short: []string{"ev"}, Type: corev1.Event{}},
 	PersistentVolumes,

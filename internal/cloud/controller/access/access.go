@@ -134,19 +134,35 @@ func (c *Cache) Credentials(ctx context.Context, tenant string) (Credentials, er
 	return e.Credentials, nil
 }
 
-func (e *entry) renew(s *talos.Secrets, now time.Time) (err error) {
-	t, k := &e.Talos, &e.Kubernetes
+func (e *entry) renew(s *talos.Secrets, now time.Time) error {
+	if err := e.issue(s); err != nil {
+		return err
+	}
+	e.renewAt = now.Add(CertificateTTL / 2)
+	return nil
+}
+
+// Issue returns credentials from secrets that need not be a tenant's current ones. It caches nothing.
+func (c *Cache) Issue(s *talos.Secrets) (Credentials, error) {
+	var creds Credentials
+	creds.Talos.Now = c.Now
+	creds.Kubernetes.Dial = c.Dialer
+	err := creds.issue(s)
+	return creds, err
+}
+
+func (c *Credentials) issue(s *talos.Secrets) (err error) {
+	t, k := &c.Talos, &c.Kubernetes
 	if t.CA, t.Certificate, t.Key, err = s.ClientCredentials(CertificateTTL); err != nil {
 		return fmt.Errorf("issue a Talos client certificate: %w", err)
 	}
 	if k.CA, k.Certificate, k.Key, err = s.KubernetesCredentials(probeUser, CertificateTTL); err != nil {
 		return fmt.Errorf("issue a Kubernetes client certificate: %w", err)
 	}
-	if e.ExpiringCA, err = s.FirstExpiringCA(); err != nil {
+	if c.ExpiringCA, err = s.FirstExpiringCA(); err != nil {
 		return err
 	}
-	e.Secrets = s
-	e.renewAt = now.Add(CertificateTTL / 2)
+	c.Secrets = s
 	return nil
 }
 
@@ -180,7 +196,12 @@ func (c *Cache) dial(ctx context.Context, m *cloud.Machine, creds *machineapi.Cr
 
 // CallMaintenance is like [Cache.Call] for a machine in maintenance mode.
 func (c *Cache) CallMaintenance(ctx context.Context, m *cloud.Machine, f func(*machineapi.Client) error) error {
-	client, err := c.dial(ctx, m, nil)
+	return c.CallWith(ctx, m, nil, f)
+}
+
+// CallWith is like [Cache.Call], but opens a new connection with the given credentials.
+func (c *Cache) CallWith(ctx context.Context, m *cloud.Machine, creds *machineapi.Credentials, f func(*machineapi.Client) error) error {
+	client, err := c.dial(ctx, m, creds)
 	if err != nil {
 		return err
 	}

@@ -64,6 +64,9 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	if err != nil {
 		return Desired{}, err
 	}
+	if !creds.Secrets.IsCurrent(t.Status.Rotation) {
+		return Desired{}, ErrLoading // Mixing two phases of a rotation could lock the server out.
+	}
 	d := Desired{input: talos.InputOf(t, patches, g), secrets: creds.Secrets, patches: patches}
 	e := c.entry(t.Name)
 	e.mu.Lock()
@@ -102,6 +105,9 @@ func (c *Cache) Desired(ctx context.Context, t *cloud.Tenant, patches []*cloud.C
 	e.configs[g.Name] = d
 	return d, nil
 }
+
+// Secrets returns the secrets that the configuration is generated from.
+func (d Desired) Secrets() *talos.Secrets { return d.secrets }
 
 // GenerateFor returns the text of the configuration of m, including its install disk and image. The
 // text contains secrets. It returns an error if no install disk could be chosen for m.

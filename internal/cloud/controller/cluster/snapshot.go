@@ -144,7 +144,7 @@ func ParentKey(e store.Event) []string {
 }
 
 // Inputs returns a digest that changes when the tenant's spec, node groups, config patches or load balancer address do,
-// and when a restore begins, replaces etcd's data or ends.
+// when a restore begins, replaces etcd's data or ends, and when a rotation enters another phase.
 func (s *Snapshot) Inputs() string {
 	text := fmt.Appendln(nil, s.Tenant.UID, s.Tenant.Generation, s.Bootstrap.RestoreUID)
 	text = append(text, s.Tenant.Status.LoadBalancerAddress...)
@@ -156,6 +156,9 @@ func (s *Snapshot) Inputs() string {
 	}
 	if s.Restore != nil {
 		text = fmt.Appendln(text, s.Restore.UID)
+	}
+	if r := s.Tenant.Status.Rotation; r != nil {
+		text = fmt.Appendln(text, r.ID, r.Phase)
 	}
 	sum := sha256.Sum256(text)
 	return hex.EncodeToString(sum[:8])
@@ -212,6 +215,14 @@ func (s *Snapshot) Retained(m *cloud.Machine) bool {
 func (s *Snapshot) Departed(m *cloud.Machine) bool {
 	r := s.Removals.Of(Slot(m))
 	return r != nil && r.LeftEtcd && !r.HoldsLock && Disconnected(m)
+}
+
+// RetiredSecrets returns the digests of the secrets that rotations have replaced.
+func (s *Snapshot) RetiredSecrets() []string {
+	if r := s.Tenant.Status.Rotation; r != nil {
+		return r.Retired
+	}
+	return nil
 }
 
 // ErrPaused explains why a change to a paused tenant does not start.

@@ -145,6 +145,9 @@ func (c *connection) refresh(ctx context.Context) error {
 	if c.observed != nil && c.observed.ConfigDigest != o.ConfigDigest {
 		lifetime = addressLag
 	}
+	if c.observed != nil && c.observed.TalosCA != o.TalosCA {
+		c.broken.Store(true) // Only a new connection shows whether the server can still authenticate.
+	}
 	c.observed = &o
 	c.expires = time.Now().Add(lifetime)
 	return err

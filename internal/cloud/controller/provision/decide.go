@@ -47,6 +47,8 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 	case rec.Holds(cfg.digest):
 		message := fmt.Sprintf("the apply was canceled by %s; change the spec or run \"freehold retry %s\"", rec.Hold.By, s.Tenant.Name)
 		return decision{reason: cloudv1.ReasonApplyCanceled, message: message}
+	case len(c.Rollout.Outdated) == 0 && c.Rotation != "" && !structural:
+		return decideApplied(s, cfg, c) // One apply records all phases at the end.
 	case len(c.Rollout.Outdated) > 0 && (etcdBusy || !structural):
 		message := c.Rollout.Message
 		if c.RemovalBlockers.Reason() == removal.Blocked {
@@ -76,6 +78,9 @@ func decide(s *cluster.Snapshot, cfg *rendered, c Constraints, now time.Time) de
 func decideApplied(s *cluster.Snapshot, cfg *rendered, c Constraints) decision {
 	if len(c.RemovalBlockers) > 0 {
 		return decision{reason: removalReason(s, c.RemovalBlockers), message: c.RemovalBlockers.Message(), after: blockedRetry}
+	}
+	if c.Rotation != "" {
+		return decision{reason: cloudv1.ReasonRotating, message: c.Rotation}
 	}
 	deferred := cfg.deferred
 	if s.Apply.Applied == cfg.digest {

@@ -56,6 +56,9 @@ type Constraints struct {
 	// ManifestErr is the error of updating the bootstrap manifests. It does not prevent an apply, but
 	// keeps the Applied condition from becoming True.
 	ManifestErr error
+	// Rotation describes the unfinished work of a rotation, or is empty. Meanwhile, applies only add and
+	// remove machines, and the Applied condition is False.
+	Rotation string
 }
 
 // Converge starts an apply if the rendered configuration is not applied yet or has drifted.

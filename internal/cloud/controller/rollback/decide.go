@@ -135,6 +135,9 @@ func desiredDigest(s *cluster.Snapshot) string {
 	if s.Restore != nil {
 		state = append(state, s.Restore.UID)
 	}
+	if r := s.Tenant.Status.Rotation; r != nil {
+		state = append(state, r.ID, r.Phase)
+	}
 	text, _ := json.Marshal(state) // Cannot fail: the specs were decoded from JSON.
 	sum := sha256.Sum256(text)
 	return hex.EncodeToString(sum[:16])

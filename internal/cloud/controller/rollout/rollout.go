@@ -274,6 +274,9 @@ func (u *Updater) send(ctx context.Context, t *cloud.Tenant, n *node) (resp resp
 		if err := u.sendKernelArgs(ctx, n); err != nil {
 			return response{err: err}
 		}
+		if err := u.stageTrustdToken(ctx, t, n); err != nil {
+			return response{err: err}
+		}
 		image := n.desired.Install.Installer(n.machine.Status, n.needs.talos)
 		stopWatching := u.watchInstaller(t, n)
 		err := u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error {
@@ -301,6 +304,15 @@ func (u *Updater) send(ctx context.Context, t *cloud.Tenant, n *node) (resp resp
 		return err
 	})
 	return resp
+}
+
+// stageTrustdToken makes a worker that is upgraded during the last phase of a rotation boot with the
+// token that the control plane has by then. sendKernelArgs may have replaced the staged one.
+func (u *Updater) stageTrustdToken(ctx context.Context, t *cloud.Tenant, n *node) error {
+	if r := t.Status.Rotation; n.controlPlane || r == nil || r.Phase != cloudv1.RotationRebooting {
+		return nil
+	}
+	return u.Access.Call(ctx, n.machine, func(c *machineapi.Client) error { return c.StageTrustdToken(ctx, n.desired.Secrets().TrustdToken()) })
 }
 
 // configure calls f with the configuration of n's next change, and redacts that configuration's

@@ -7,6 +7,7 @@ import (
 	"slices"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -37,6 +38,9 @@ func (u *Updater) confirm(ctx context.Context, s *cluster.Snapshot, d *decision,
 			d.start = append(d.start, n)
 		case errors.Is(err, talos.ErrDowngrade), errors.Is(err, talos.ErrUnsafeChange):
 			halt(n, cloudv1.HaltUnsafeChange, n.machine.Name, err.Error())
+		case errors.Is(err, talos.ErrForeignSecret):
+			halt(n, cloudv1.HaltUnsafeChange, n.machine.Name, fmt.Sprintf("%v; if they were replaced outside Freehold, %s; if a config patch sets them, revert it",
+				err, cloud.AdoptRemedy(s.Tenant.Name)))
 		case errors.Is(err, errStale), errors.Is(err, machineapi.ErrUnreachable):
 			// Decide again once the machine has been probed.
 		case talos.Older(requested, lowered[i]):
@@ -119,6 +123,9 @@ func (u *Updater) checkChange(ctx context.Context, s *cluster.Snapshot, n *node)
 	}
 	config, err := n.nextConfig()
 	if err != nil {
+		return "", err
+	}
+	if err := running.CheckSecrets(config, s.RetiredSecrets()); err != nil {
 		return "", err
 	}
 	running.PeerAddresses = peerAddresses(s, n)

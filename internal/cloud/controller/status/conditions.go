@@ -208,7 +208,8 @@ func (v *view) versionCondition() meta.Condition {
 func (v *view) caCondition() meta.Condition {
 	var message string
 	if ca := v.probe.expiringCA; !ca.NotAfter.IsZero() && ca.NotAfter.Sub(v.now) < caWarningPeriod {
-		message = fmt.Sprintf("the %s CA expires on %s; rotate it before then with talosctl rotate-ca", ca.Name, ca.NotAfter.Format(time.DateOnly))
+		message = fmt.Sprintf(`the %s CA expires on %s; before then, run "freehold rotate tenant %s", which cannot replace an expired CA`,
+			ca.Name, ca.NotAfter.Format(time.DateOnly), v.Tenant.Name)
 	}
 	return cluster.Abnormal(cloudv1.ConditionCAExpiring, "ExpiresSoon", message, "Valid")
 }

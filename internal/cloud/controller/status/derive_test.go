@@ -532,4 +532,7 @@ func TestExpiringCACondition(t *testing.T) {
 	if text := condition(); !strings.HasPrefix(text, "True the etcd CA expires on ") {
 		t.Errorf("condition within the warning period = %q", text)
 	}
+	if text := condition(); !strings.Contains(text, `"freehold rotate tenant `+v.Tenant.Name+`"`) {
+		t.Errorf("condition = %q, want the command that rotates the CA", text)
+	}
 }

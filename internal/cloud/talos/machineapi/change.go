@@ -2,6 +2,7 @@ package machineapi
 
 import (
 	"context"
+	"errors"
 	"reflect"
 	"time"
 
@@ -73,7 +74,7 @@ type ConfigureResult struct {
 	Reboots bool
 	// Cluster is true if the cluster section changed, which may restart control plane components.
 	Cluster bool
-	// Kubelet is true if the kubelet's settings, the control-plane endpoint or the network changed.
+	// Kubelet is true if the kubelet's settings or CAs, the control-plane endpoint or the network changed.
 	Kubelet bool
 }
 
@@ -131,6 +132,26 @@ func (c *Client) configure(ctx context.Context, text []byte, dryRun bool) (out C
 	return out, err
 }
 
+// StageTrustdToken makes the machine use token from its next boot on, unless it already does. A later
+// change of its configuration undoes that.
+func (c *Client) StageTrustdToken(ctx context.Context, token string) error {
+	running, err := c.Config(ctx)
+	if err != nil {
+		return err
+	}
+	text, err := talos.WithTrustdToken(running, token)
+	if text == nil {
+		return err
+	}
+	ctx, cancel := context.WithTimeout(ctx, CommandTimeout)
+	defer cancel()
+	_, err = c.Apply(ctx, text, ApplyStaged)
+	if e, ok := errors.AsType[*Error](err); ok {
+		e.Message = talos.NewRedactor(text).Redact(e.Message)
+	}
+	return err
+}
+
 // Install sends a configuration to a machine in maintenance mode. It returns once the machine has
 // accepted it, which is before it is stored.
 func (c *Client) Install(ctx context.Context, text []byte) error {
@@ -145,7 +166,7 @@ func clusterDiffers(a, b config.Provider) bool {
 	return x == nil || y == nil || !reflect.DeepEqual(x.ClusterConfig, y.ClusterConfig)
 }
 
-// kubeletDiffers reports whether the kubelet's settings differ, or the endpoint or network that it depends on.
+// kubeletDiffers reports whether the kubelet's settings differ, or the CAs, endpoint or network that it depends on.
 func kubeletDiffers(a, b config.Provider) bool {
 	x, y := a.RawV1Alpha1(), b.RawV1Alpha1()
 	if x == nil || y == nil || x.ClusterConfig == nil || y.ClusterConfig == nil {
@@ -153,6 +174,7 @@ func kubeletDiffers(a, b config.Provider) bool {
 	}
 	return !reflect.DeepEqual(x.Machine().Kubelet(), y.Machine().Kubelet()) ||
 		!reflect.DeepEqual(x.ClusterConfig.ControlPlane, y.ClusterConfig.ControlPlane) ||
+		!reflect.DeepEqual(x.ClusterConfig.ClusterAcceptedCAs, y.ClusterConfig.ClusterAcceptedCAs) ||
 		!reflect.DeepEqual(networkSettings(a), networkSettings(b))
 }
 

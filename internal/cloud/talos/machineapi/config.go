@@ -139,6 +139,7 @@ func (c *Client) readConfig(ctx context.Context, o *Observation) error {
 		c.config.Store(parsed)
 	}
 	o.ConfigDigest = parsed.ConfigDigest
+	o.TalosCA = parsed.TalosCA
 	o.Role = parsed.Role
 	o.Schematic.Installer = parsed.Schematic.Installer
 	o.vips = parsed.vips
@@ -161,6 +162,9 @@ func parseConfig(encoded []byte, o *Observation) error {
 	}
 	if cfg.Machine() == nil {
 		return nil
+	}
+	if ca := cfg.Machine().Security().IssuingCA(); ca != nil {
+		o.TalosCA = string(ca.Crt)
 	}
 	o.Role = cloudv1.RoleWorker
 	o.Schematic.Installer = cfg.Machine().Install().Image()

@@ -95,7 +95,8 @@ func (c *Client) explainTransport(transportErr error, code codes.Code, err error
 	)
 	switch {
 	case errors.As(transportErr, &unknown):
-		return "certificate is not signed by this cluster's CA: the machine is in maintenance mode or belongs to another cluster", ErrUnknownCA
+		return "certificate is not signed by this cluster's CA: the machine is in maintenance mode or belongs to another cluster, " +
+			`or the CA was replaced (see --adopt in "freehold rotate tenant --help")`, ErrUnknownCA
 	case errors.As(transportErr, &hostname):
 		return fmt.Sprintf("certificate is not valid for this address (%v): add the address to machine.certSANs in a config patch", hostname), ErrUnauthorized
 	case errors.As(transportErr, &invalid):

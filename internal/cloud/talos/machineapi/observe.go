@@ -68,6 +68,7 @@ type Observation struct {
 	KubernetesVersion string // the kubelet's, without "v"
 	APIServerVersion  string // without "v"; empty for a worker
 	ConfigDigest      string
+	TalosCA           string // the PEM certificate in the configuration
 	Hardware          cloudv1.Hardware
 	Network           cloudv1.Network
 	Schematic         cloudv1.Schematic

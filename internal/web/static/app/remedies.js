@@ -32,6 +32,7 @@ const remedies = {
     HealthCheckFailed: halted,
     NoControlPlane: ["Open the tenant"],
     Paused: ["Open the tenant"],
+    CAExpiring: ["Open the tenant"],
   },
   Machine: {
     Unreachable: ["Open the machine"],

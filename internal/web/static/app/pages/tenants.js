@@ -28,6 +28,7 @@ import { BootMedia, extensionFields, extensionsOf } from "./boot-media.js";
 import { Halts } from "./halts.js";
 import { limitFields, limitsOf, setLimits } from "./limits.js";
 import { MachineLink, machinePicker, machineTitle, picked, Stage } from "./machines.js";
+import { rotationActions, rotationText } from "./rotation.js";
 import { EtcdSchedule } from "./schedules.js";
 
 /** @typedef {UI.Values<{ machines: UI.Picks }>} GroupValues */
@@ -364,6 +365,7 @@ function Overview({ target: { name }, object: { spec, status } }) {
     "Control plane": readiness(status.controlPlaneReady, "Ready, with quorum"),
     "Network plugin": spec.plugins?.cni?.type ?? "flannel",
     "Pod network": spec.podNetwork?.join(", "),
+    "Credential rotation": rotationText(status.rotation),
   };
   /** @param {API.NodeGroup} group */
   const target = (group) => ({ kind: "NodeGroup", parent: name, name: group.metadata.name });
@@ -622,6 +624,7 @@ export const tenantViews = {
       { ...credential(target.name, "kubeconfig"), primary: true },
       { label: "Upgrade", visible: true, run: () => openUpgrade(target) },
       credential(target.name, "talosconfig"),
+      ...rotationActions(target.name, tenant.status.rotation),
       setLimits(target, tenant),
       {
         label: tenant.spec.paused ? "Resume" : "Pause",
