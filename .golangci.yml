@@ -115,6 +115,14 @@ linters:
             - freehold.dev/freehold/internal/kernel
             - freehold.dev/freehold/internal/testkit
             - freehold.dev/freehold/internal/metal
+        notify:
+          files: ["**/internal/notify/**", "!$test"]
+          list-mode: lax
+          deny: *module
+          allow:
+            - freehold.dev/freehold/api
+            - freehold.dev/freehold/internal/kernel
+            - freehold.dev/freehold/internal/notify
         agent:
           files: ["**/internal/agent/**", "!$test"]
           list-mode: lax

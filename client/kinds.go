@@ -11,6 +11,7 @@ import (
 	hubv1 "freehold.dev/freehold/api/hub"
 	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/api/meta"
+	notifyv1 "freehold.dev/freehold/api/notify"
 )
 
 const api = "/api/v1"
@@ -177,6 +178,16 @@ func Migrations(c *Client) Collection[atlasv1.MigrationSpec, atlasv1.MigrationSt
 // Differences returns the collection of differences between the server's database and what it manages.
 func Differences(c *Client) Collection[meta.DifferenceSpec, meta.DifferenceStatus] {
 	return Collection[meta.DifferenceSpec, meta.DifferenceStatus]{c: c, path: api + "/differences"}
+}
+
+// NotificationChannels returns the collection of notification channels. Their URLs cannot be read.
+func NotificationChannels(c *Client) Collection[notifyv1.NotificationChannelSpec, notifyv1.NotificationChannelStatus] {
+	return Collection[notifyv1.NotificationChannelSpec, notifyv1.NotificationChannelStatus]{c: c, path: notifyv1.ChannelsPath}
+}
+
+// TestNotificationChannel sends a test message, and returns the error of its delivery. It requires the admin role.
+func (c *Client) TestNotificationChannel(ctx context.Context, name string) error {
+	return c.do(ctx, request{Method: http.MethodPost, Path: notifyv1.ChannelsPath + "/" + url.PathEscape(name) + "/test"}, nil)
 }
 
 // Users returns the collection of users.

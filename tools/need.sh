@@ -379,6 +379,10 @@ actionlint | shellcheck)
 versitygw)
 	build versitygw "$(pinned versitygw github.com/versity/versitygw)" github.com/versity/versitygw/cmd/versitygw ""
 	;;
+aiosmtpd)
+	command -v aiosmtpd >/dev/null || install "the SMTP server aiosmtpd" python3-aiosmtpd
+	command -v aiosmtpd
+	;;
 mosquitto)
 	broker mosquitto mosquitto
 	;;
@@ -482,7 +486,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|ceph-tools|swtpm|debian-guest|installer|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|aiosmtpd|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|ceph-tools|swtpm|debian-guest|installer|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -95,12 +95,14 @@ prepare() {
 		./internal/cloud/* | ./internal/tfprovider/*) need tofu ;;
 		./internal/kernel/store/postgres | ./internal/server) need postgres ;;
 		./internal/kernel/ceph | ./internal/kernel/ceph/*) need ceph-tools ;;
+		./internal/notify) need aiosmtpd tofu ;;
 		./internal/kernel/blob) need versitygw ;;
 		./internal/atlas/backups/repository) need versitygw age ;;
 		./internal/talosim) need kubectl talosctl ;;
 		./internal/agent/engine/bento) need postgres versitygw mosquitto redis kfake ;;
 		esac
 		case $part:$package in
+		server-faults:./internal/notify) need_root && need postgres ;;
 		backups:./test/atlas) need debian-guest versitygw ;;
 		failover:./test/atlas) need swtpm ;;
 		hardware:./test/metal) need debian-guest signed-guest swtpm dnsmasq ipxe-kernel ;;

@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/tofu"
 	"freehold.dev/freehold/internal/identity/oidc"
 	"freehold.dev/freehold/internal/kernel/settings"
+	"freehold.dev/freehold/internal/notify/delivery"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/sandbox"
 	"freehold.dev/freehold/internal/setup"
@@ -38,6 +39,7 @@ func serverCommands() []*cobra.Command {
 		}),
 		subprocess("supervise", func(context.Context, []string) int { return supervise.Main() }),
 		subprocess(source.Subcommand, func(context.Context, []string) int { return render.Main() }),
+		subprocess(delivery.Subcommand, func(context.Context, []string) int { return delivery.Main() }),
 		subprocess("stream-host", func(context.Context, []string) int { return bento.Host() }),
 		subprocess(lint.Subcommand, func(_ context.Context, args []string) int { return lint.Main(args) }),
 	}

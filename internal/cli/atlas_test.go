@@ -33,7 +33,7 @@ var disk = strings.Repeat("\x90", 510) + "\x55\xaa"
 
 // withHosts runs test in virtual time, with the hosts h1 and h2, the pool lan and the image debian.
 // If h1 has the label "sockets", the server reaches it through an in-memory network.
-func withHosts(t *testing.T, test func(*testing.T, *shell, *atlastest.Region)) {
+func withHosts(t *testing.T, test func(*testing.T, *shell, *atlastest.Region), edits ...func(*server.Config)) {
 	bubble.Test(t, func(t *testing.T) {
 		var region *atlastest.Region
 		var network memnet.Network // carries WebSockets, unlike the region's own connections
@@ -47,6 +47,9 @@ func withHosts(t *testing.T, test func(*testing.T, *shell, *atlastest.Region)) {
 					return region.Connect(h)
 				}
 				return metal.New("http://192.0.2.1:9000", &http.Client{Transport: transport})
+			}
+			for _, edit := range edits {
+				edit(c)
 			}
 		}))
 		s.httpClient, region = s.server.HTTPClient, atlastest.NewRegionIn(t, s.server.Store)

@@ -45,8 +45,9 @@ func Attach(root *cobra.Command, o Options) {
 	vmCommands, atlasActions := atlas.Register(a.Registry)
 	hubActions := hub.Register(a.Registry)
 	userActions := a.registerIdentity()
+	channelActions := a.notificationCommands()
 	actions := func(verb string) []*cobra.Command {
-		return slices.Concat(cloudActions[verb], hubActions[verb], atlasActions[verb], userActions[verb])
+		return slices.Concat(cloudActions[verb], hubActions[verb], atlasActions[verb], userActions[verb], channelActions[verb])
 	}
 	verb := func(name, short string) *cobra.Command { return verbCommand(name, short, actions(name)) }
 	group := func(id, title string, commands ...*cobra.Command) {
@@ -81,6 +82,7 @@ func Attach(root *cobra.Command, o Options) {
 		withSubcommands(a.setCommand(), actions("set")...),
 		verb("start", "Start a stream or a VM"),
 		verb("stop", "Stop a stream or a VM"),
+		verb("test", "Send a test message through a notification channel"),
 		verb("top", "Show the usage of VMs and hosts, or stream metrics"),
 		withSubcommands(&cobra.Command{Use: "unset", Short: "Remove variables from a node"}, actions("unset")...))
 	group(groupTenants, "Tenants and machines:", tenantCommands...)

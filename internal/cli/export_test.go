@@ -62,6 +62,7 @@ func TestExportRebuildsEveryKind(t *testing.T) {
 		region.AddHost("h1", atlastest.Capacity(8192))
 		region.AddHost("h2", atlastest.Capacity(4096))
 		other.ok(other.applying("", "{kind: Secret, metadata: {name: db}, spec: {selector: site=berlin, value: hunter2}}")...)
+		other.ok(other.applying("", "{kind: NotificationChannel, metadata: {name: ops}, spec: {url: 'ntfy://ntfy.example.com/other'}}")...)
 		other.ok(other.applying("", sensitive)...) // has the redacted fields
 		want(t, other.ok("export", "--all", "--include-sensitive")+"\n", sensitive)
 		other.stdin = export.out

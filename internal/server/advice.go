@@ -115,6 +115,9 @@ var advice = map[string]map[string]string{
 	"Migration": {
 		"*": "Fix the cause, delete this migration, and migrate again.",
 	},
+	"NotificationChannel": {
+		"*": "Repair the service or replace the URL, and send a test message. Waiting messages are retried automatically.",
+	},
 	"Node": {
 		"offline": "Check that freehold-agent is running and can reach the server.",
 	},

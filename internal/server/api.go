@@ -59,9 +59,11 @@ func (s *Server) buildAPI(context.Context) error {
 	s.serveAtlas(api)
 	fleet.RegisterTokens(api, audited(s.Store))
 	auditapi.Register(api, s.Store)
-	s.metrics.MustRegister(summary.Register(api, summary.Config{
+	summaries := summary.Register(api, summary.Config{
 		Store: s.Store, Sources: withAdvice(append(resources.Summaries(), hubapi.Summaries()...)), Logger: s.Logger, Authorize: identityapi.Authorize,
-	}))
+	})
+	s.metrics.MustRegister(summaries)
+	s.serveNotifications(api, resources, summaries)
 	system.Register(api, s.status)
 	web.Register(api, identityapi.CookieName)
 	// OpenTofu's HTTP backend protocol, authenticated with a per-run credential.

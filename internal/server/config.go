@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/publishers"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/notify/delivery"
 )
 
 // Config configures a server. The koanf tags are the names of the flags, which
@@ -95,6 +96,8 @@ type Hooks struct {
 	Connect atlas.Connect
 	// OpenCeph replaces the commands that manage Ceph clusters.
 	OpenCeph func(ceph.Client) pools.Cluster
+	// Notify replaces the child processes that deliver notifications.
+	Notify delivery.Func
 	// BcryptCost replaces the default cost of password hashes.
 	BcryptCost int
 }

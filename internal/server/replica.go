@@ -130,6 +130,7 @@ func (s *Server) buildReplica(ctx context.Context) error {
 	if s.config.S3URL == "" && s.config.BlobDir == "" {
 		s.addHealthCheck("blobs", r.checkLocalBlobs)
 	}
+	s.notifyOfReplica()
 	s.status.Metrics = prometheus.Gatherers{s.metrics, r}
 	s.status.Leader = func(ctx context.Context) []meta.ComponentStatus {
 		components, _ := r.leaderHealth(ctx) // checkLeader reports the error

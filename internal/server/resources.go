@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/differences"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/notify"
 )
 
 // resources returns the server's resource kinds, parents first. A line here gives a kind its
@@ -39,6 +40,7 @@ func (s *Server) resources() resource.Registry {
 		deletingSavedKeys(identity.UserDefinition(s.Identity)),
 		identity.TokenDefinition(s.Identity),
 		differences.Definition(),
+		notify.Definition(s.rootKey),
 	}, s.atlasResources(), s.config.Hooks.Resources)
 }
 

@@ -27,6 +27,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/settings"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/notify"
 )
 
 // Rotation configures [RotateRootKey] and [RotateTLSKey].
@@ -68,7 +69,7 @@ func RotateRootKey(ctx context.Context, r Rotation) error {
 				return err
 			}
 			err = root.Rotate(tx, next,
-				resealTLSKey, apply.Reseal, backups.Reseal, fleet.Reseal, hosts.Reseal, idempotency.Reseal, pools.Reseal)
+				resealTLSKey, apply.Reseal, backups.Reseal, fleet.Reseal, hosts.Reseal, idempotency.Reseal, notify.Reseal, pools.Reseal)
 			if err != nil {
 				return err
 			}

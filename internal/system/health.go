@@ -74,6 +74,19 @@ func (h *Health) Run(ctx context.Context) error {
 	}
 }
 
+// Latest returns the last result of each check, without running any. The status of a check that has
+// no result yet is empty.
+func (h *Health) Latest() []meta.ComponentStatus {
+	h.mu.Lock()
+	defer h.mu.Unlock()
+	out := make([]meta.ComponentStatus, len(h.components))
+	for i, c := range h.components {
+		out[i] = c.status
+		out[i].Name = c.Name
+	}
+	return out
+}
+
 func all(Checker) bool { return true }
 
 // Check concurrently runs the checkers for which wanted returns true. Concurrent callers share one

@@ -140,6 +140,10 @@ kind: Secret
 metadata: {name: db}
 spec: {selector: site=berlin, value: hunter2}
 ---
+kind: NotificationChannel
+metadata: {name: ops}
+spec: {url: "ntfy://ntfy.example.com/hunter2"}
+---
 kind: User
 metadata: {name: ada}
 spec: {role: edit, password: hunter2-hunter2}

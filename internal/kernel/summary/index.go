@@ -45,9 +45,11 @@ type entry struct {
 	revision int64
 	// text is what a search matches, in lowercase.
 	text string
+	// object is [Item.Object].
+	object any
 }
 
-// index caches the summaries of all objects. Requests and scrapes update it, so it costs nothing while unused.
+// index caches the summaries of all objects. Its readers update it, so it costs nothing while unused.
 // It is not safe for concurrent use.
 type index struct {
 	sources  map[string]*Source // by stored kind
@@ -126,7 +128,7 @@ func (x *index) rebuild(r store.Reader) error {
 }
 
 func (x *index) add(entries map[key]*entry, r store.Reader, obj *store.Object) error {
-	s, _, err := x.summarize(r, obj)
+	s, value, err := x.summarize(r, obj)
 	if s == nil {
 		return err
 	}
@@ -137,6 +139,9 @@ func (x *index) add(entries map[key]*entry, r store.Reader, obj *store.Object) e
 	}
 	k := key{obj.Kind, obj.Name}
 	entries[k] = &entry{Summary: *s, key: k, revision: obj.Revision, text: strings.ToLower(strings.Join(words, " "))}
+	if needsAttention(s.Health) {
+		entries[k].object = value
+	}
 	return nil
 }
 

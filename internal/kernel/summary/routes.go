@@ -12,7 +12,6 @@ import (
 	"sync"
 	"time"
 
-	"github.com/prometheus/client_golang/prometheus"
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/client-go/util/jsonpath"
 	kjson "sigs.k8s.io/json"
@@ -43,9 +42,9 @@ type server struct {
 	history   *history
 }
 
-// Register adds [meta.EventsPath] and the routes below [meta.SummariesPath]. It returns a collector of
-// the objects' health, which shares their cache.
-func Register(api *rest.API, config Config) prometheus.Collector {
+// Register adds [meta.EventsPath] and the routes below [meta.SummariesPath]. The result shares
+// their cache.
+func Register(api *rest.API, config Config) Service {
 	s := &server{Config: config, index: newIndex(config.Sources)}
 	s.history = newHistory(s.index)
 	tags := []string{"Summaries"}

@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/lint"
 	"freehold.dev/freehold/internal/cloud/tofu/tofutest"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/notify/delivery"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/memnet"
@@ -40,7 +41,7 @@ type Server struct {
 
 // Config returns a configuration with a new data directory and a loopback address. The Cloud
 // controllers are off, so tests set the status of tenants and machines with [Put]. Configs are
-// linted in the test's process, without limits.
+// linted in the test's process, without limits. Notifications are discarded.
 func Config(t testing.TB) server.Config {
 	if tofutest.Double == "" {
 		t.Fatal("TestMain must call tofutest.Run")
@@ -48,7 +49,10 @@ func Config(t testing.TB) server.Config {
 	return server.Config{
 		Data: server.DataDir(t.TempDir()), Listen: "127.0.0.1:0", PeerListen: "127.0.0.1:0", PlainHTTP: true, AdminPassword: Password,
 		Tofu: tofutest.Double, ApplyDeadline: time.Minute, UnreachableAfter: time.Minute, LogLevel: "error", Version: "v1",
-		Hooks: server.Hooks{NoCloudControllers: true, BcryptCost: bcrypt.MinCost, Linter: lint.InProcess{}},
+		Hooks: server.Hooks{
+			NoCloudControllers: true, BcryptCost: bcrypt.MinCost, Linter: lint.InProcess{},
+			Notify: func(context.Context, string, delivery.Message) error { return nil },
+		},
 	}
 }
 

@@ -1,3 +1,6 @@
+import { once } from "node:events";
+import http from "node:http";
+import { json } from "node:stream/consumers";
 import { expect, test } from "./fixtures.js";
 
 test.use({ flags: "--machines 0" });
@@ -283,4 +286,30 @@ test("a secret is set but never shown, and a node token is shown once", async ({
   await page.goto("/ui/nodes");
   await ui.act("Create node token", { Labels: "site=berlin" });
   await expect(ui.dialog).toContainText("--token fhj_");
+});
+
+test("a notification channel is created, tested and repaired", async ({ page, ui, sandbox }) => {
+  ui.expectedErrors.push(/status of 409.*notification-channels/);
+  const titles = [];
+  const webhook = http.createServer(async (request, response) => {
+    titles.push((await json(request)).title);
+    response.end();
+  });
+  await once(webhook.unref().listen(0, "127.0.0.1"), "listening");
+
+  await ui.logIn("/ui/new/notification-channels");
+  await ui.fill({ Name: "ops", URL: "http://127.0.0.1:1/hunter2" });
+  await expect(ui.main).not.toContainText("hunter2");
+  await ui.click("Create notification channel");
+  await ui.click("Send test message");
+  await expect(page.getByText(/cannot deliver.*connection refused/i)).toBeVisible();
+  await ui.expectStatus(/delivery failed/i);
+  await ui.review("notification-channel");
+
+  await ui.act("Replace URL", { URL: `http://127.0.0.1:${webhook.address().port}/hunter2` });
+  await ui.click("Send test message");
+  await expect(page.getByText("The test message was delivered.")).toBeVisible();
+  expect(titles).toEqual(["Freehold: test message"]);
+  await sandbox.cli("delete notification-channel ops --yes");
+  webhook.close();
 });

@@ -98,6 +98,7 @@ interface Collections {
   Node: "/nodes";
   NodeGroup: "/tenants/{name}/node-groups";
   NodeToken: "/node-tokens";
+  NotificationChannel: "/notification-channels";
   Rollout: "/rollouts";
   Secret: "/secrets";
   SSHKey: "/ssh-keys";

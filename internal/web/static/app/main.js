@@ -99,6 +99,7 @@ const navigation = {
     ["users", "User"],
     ["scroll-text", "Audit log", "/ui/audit", "admin"],
     ["git-branch", "Difference"],
+    ["radio-tower", "NotificationChannel"],
     ["activity", "Server status", "/ui/status"],
     ["list", "All resources", "/ui/resources"],
     ["book-open", "API reference", "/docs"],

@@ -64,6 +64,7 @@ const remedies = {
   VMBackupPolicy: { "*": ["Open the policy"] },
   VMRestore: { "*": ["Open the restore"] },
   Migration: { "*": ["Open the migration"] },
+  NotificationChannel: { "*": ["Open the channel"] },
   Node: { offline: ["Open the node"] },
   Stream: {
     node_offline: ["Open the stream"],

@@ -26,6 +26,7 @@ import { machineViews } from "./machines.js";
 import { migrationViews } from "./migrations.js";
 import { networkViews } from "./networks.js";
 import { nodeViews } from "./nodes.js";
+import { notificationViews } from "./notifications.js";
 import { restoreViews } from "./restores.js";
 import { rolloutViews } from "./rollouts.js";
 import { streamViews } from "./streams.js";
@@ -46,6 +47,7 @@ const views = /** @type {Record<string, UI.View | undefined>} */ ({
   ...machineViews,
   ...networkViews,
   ...nodeViews,
+  ...notificationViews,
   ...fleetViews,
   ...restoreViews,
   ...rolloutViews,

@@ -1,0 +1,149 @@
+package delivery
+
+import (
+	"context"
+	"errors"
+	"fmt"
+	"io"
+	"net"
+	"net/http"
+	"net/http/httptest"
+	"os"
+	"strings"
+	"testing"
+
+	"freehold.dev/freehold/internal/testkit/wait"
+)
+
+func TestMain(m *testing.M) {
+	if len(os.Args) > 1 && os.Args[1] == Subcommand {
+		os.Exit(Main())
+	}
+	os.Exit(m.Run())
+}
+
+var sample = Message{Title: "the title", Body: "the body"}
+
+// serve returns the address of an HTTP server.
+func serve(t *testing.T, handler http.HandlerFunc) string {
+	server := httptest.NewServer(handler)
+	t.Cleanup(server.Close)
+	return server.Listener.Addr().String()
+}
+
+func TestRequests(t *testing.T) {
+	for url, want := range map[string]string{
+		"http://HOST/hook?key=a%2Fb":                             `POST /hook?key=a%2Fb  {"message":"the body","title":"the title"}`,
+		"generic://HOST/hook?disabletls=yes":                     "POST /hook  the title\n\nthe body",
+		"ntfy://HOST/topic?scheme=http":                          "POST /topic the title the body",
+		"gotify://HOST/Aaa.bbb.ccc.ddd?disabletls=yes":           `"title": "the title"`,
+		"mattermost://HOST/token?disabletls=yes":                 `POST /hooks/token  {"text":"the title\n\nthe body"`,
+		"http://HOST/hook?messagekey=text&titlekey=subject&$a=b": `{"a":"b","subject":"the title","text":"the body"}`,
+	} {
+		requests := make(chan string, 1)
+		host := serve(t, func(w http.ResponseWriter, r *http.Request) {
+			body, _ := io.ReadAll(r.Body)
+			requests <- fmt.Sprintf("%s %s %s %s", r.Method, r.URL, r.Header.Get("Title"), body)
+			fmt.Fprint(w, "{}")
+		})
+		if err := Send(t.Context(), strings.Replace(url, "HOST", host, 1), sample); err != nil {
+			t.Errorf("%s: %v", url, err)
+		} else if got := <-requests; !strings.Contains(got, want) {
+			t.Errorf("%s: got %q, want %q", url, got, want)
+		}
+	}
+}
+
+func TestErrorsHaveTheCauseButNotTheURL(t *testing.T) {
+	host := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if strings.HasPrefix(r.URL.Path, "/moved") {
+			http.Redirect(w, r, "/login?from=hunter2", http.StatusFound)
+		} else if r.Method == http.MethodPost {
+			w.WriteHeader(http.StatusForbidden)
+			_, password, _ := r.BasicAuth()
+			fmt.Fprintf(w, `{"code": 40301, "error": "no access to %s with %s"}`, r.URL.Path, password)
+		}
+	})
+	for url, want := range map[string]string{
+		"http://127.0.0.1:1/hunter2?key=hunter2":                  "connection refused",
+		"smtp://ada:hunter2@127.0.0.1:1/?from=a@b.c&to=a@b.c":     "connection refused",
+		"http://" + host + "/hunter2":                             "403 Forbidden",
+		"http://" + host + "/moved/hunter2":                       "redirect (302)",
+		"ntfy://ada:hunter2%2F1@" + host + "/hunter2?scheme=http": "no access",
+	} {
+		got := fmt.Sprint(Send(t.Context(), url, sample))
+		if !strings.Contains(got, want) || strings.Contains(got, "hunter2") {
+			t.Errorf("%s: got %q, want %q and no secret", url, got, want)
+		}
+	}
+}
+
+func TestCancellationClosesTheConnectionToASilentServer(t *testing.T) {
+	listener, err := net.Listen("tcp", "127.0.0.1:0")
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer listener.Close()
+	ctx, cancel := context.WithCancel(t.Context())
+	defer cancel()
+	result := make(chan error, 2)
+	go func() { result <- Send(ctx, "smtp://"+listener.Addr().String()+"/?from=a@b.c&to=a@b.c", sample) }()
+	conn, err := listener.Accept()
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer conn.Close()
+	cancel()
+	if wait.Receive(t, "Send returns", result) == nil {
+		t.Error("Send succeeded")
+	}
+	go func() {
+		_, err := conn.Read(make([]byte, 1))
+		result <- err
+	}()
+	if err := wait.Receive(t, "the connection is closed", result); !errors.Is(err, io.EOF) {
+		t.Errorf("read: %v", err)
+	}
+}
+
+var checks = map[string]string{
+	"https://example.com/hunter2":                                       "",
+	"smtp://ada:hunter2@example.com:587/?from=a@b.c&to=d@e.f":           "",
+	"slack://hook:T00000000-B00000000-hunter2XXXXXXXXXXXXXXXXX@webhook": "",
+	"discord://hunter2@693853386302554172":                              "",
+	"telegram://12345:hunter2@telegram?chats=@ops":                      "",
+	"matrix://:hunter2@example.com?rooms=!a:example.com":                "",
+
+	"hunter2":                        "must be a URL",
+	"smtp://a:hunter2%zz@b":          "must be a URL",
+	"hunter2://example.com":          "must have the scheme",
+	"logger://hunter2":               "must have the scheme",
+	"ntfy://example.com/a#hunter2":   "percent-encoded",
+	"matrix://ada:hunter2@a.b":       "access token",
+	"telegram://1x:hunter2@telegram": "invalid telegram token",
+	"smtp://a.b/?to=hunter2@b.c":     "fromAddress missing",
+	"smtp://a.b/?from=a&To=b,c":      "one recipient",
+	"smtp://a.b/?timeout=hunter2":    "timeout",
+	"ntfy://a.b/topic?hunter2":       "not a valid config key",
+}
+
+func TestCheck(t *testing.T) {
+	for url, want := range checks {
+		_, err := Check(url)
+		got := fmt.Sprint(err)
+		if (err == nil) != (want == "") || !strings.Contains(got, want) || strings.Contains(got, "hunter2") {
+			t.Errorf("%s: got %q, want %q and no secret", url, got, want)
+		}
+	}
+}
+
+func FuzzCheck(f *testing.F) {
+	for url := range checks {
+		f.Add(url)
+	}
+	f.Fuzz(func(t *testing.T, url string) {
+		if _, err := Check(url); err != nil && strings.Contains(url, "://") && len(url) > 60 && strings.Contains(err.Error(), url) {
+			t.Errorf("the error %q has the URL", err)
+		}
+	})
+}

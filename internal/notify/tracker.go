@@ -1,0 +1,362 @@
+package notify
+
+import (
+	"cmp"
+	"maps"
+	"slices"
+	"time"
+
+	"freehold.dev/freehold/api/meta"
+)
+
+const (
+	// interval is the time between observations.
+	interval = 10 * time.Second
+	// patience is how long a problem must last, in total, before it is reported. It is also the least
+	// time between two messages of a type, so that problems which begin at about the same time share one.
+	patience = time.Minute
+	// forgetAfter is how long an unreported problem must stay away for its next appearance to count as new.
+	forgetAfter = 2 * time.Minute
+	// spreadTime is how long after its report a failure explains further problems without another message.
+	spreadTime = 15 * time.Minute
+	// catchUpTime is how long a problem may outlast its cause before it is reported by itself.
+	catchUpTime = 5 * time.Minute
+	// relapseTime is how long a recovery is remembered.
+	relapseTime = time.Hour
+)
+
+// recoveryHolds is how long a problem must stay away before its recovery is reported, by the number of
+// times that it has come back. A problem that keeps coming back thus stops causing messages.
+var recoveryHolds = [...]time.Duration{time.Minute, 5 * time.Minute, 30 * time.Minute}
+
+// Finding is the health of an object, or of a component of the server.
+type Finding struct {
+	// ID identifies the subject across observations and restarts. Name is what messages call it.
+	ID, Name string
+	// Health is progressing if it is not known yet.
+	Health                  meta.Health
+	Reason, Message, Advice string
+	Since                   time.Time
+	// Needs and Serves hold arbitrary keys. A problem can be explained by another that serves a key that it needs.
+	Needs, Serves []string
+}
+
+func (f *Finding) needsAttention() bool {
+	return f.Health == meta.HealthFailing || f.Health == meta.HealthWarning
+}
+
+// reasons holds the worst health that has been seen with each reason.
+type reasons map[string]meta.Health
+
+// cover reports whether r has the reason of f, with a health that is at least as bad.
+func (r reasons) cover(f *Finding) bool {
+	return r[f.Reason] == f.Health || r[f.Reason] == meta.HealthFailing
+}
+
+func (r *reasons) add(f *Finding) {
+	if *r == nil {
+		*r = reasons{}
+	}
+	if !r.cover(f) {
+		(*r)[f.Reason] = f.Health
+	}
+}
+
+func (r reasons) failing() bool {
+	for _, health := range r {
+		if health == meta.HealthFailing {
+			return true
+		}
+	}
+	return false
+}
+
+// problem is a subject that needs attention, or recently did. The exported fields are stored.
+type problem struct {
+	Name  string    `json:"name"`
+	Since time.Time `json:"since"`
+	// Told holds what has been reported and not resolved.
+	Told   reasons   `json:"told,omitempty"`
+	ToldAt time.Time `json:"toldAt,omitzero"`
+	// Explained holds what needs no message of its own, because it follows from the problem with the ID Cause.
+	Explained reasons `json:"explained,omitempty"`
+	Cause     string  `json:"cause,omitempty"`
+	// Recoveries counts the reported recoveries that were less than relapseTime apart from a new problem.
+	Recoveries  int       `json:"recoveries,omitempty"`
+	RecoveredAt time.Time `json:"recoveredAt,omitzero"`
+
+	// last is the latest finding that needed attention. present reports whether it is the current one.
+	last    Finding
+	present bool
+	// health is the current health, or empty if the subject does not exist.
+	health meta.Health
+	// goneAt is when the subject was first seen in order again, or zero.
+	goneAt time.Time
+	// untoldFor is the time for which the problem has been news, most recently at newsAt.
+	untoldFor time.Duration
+	newsAt    time.Time
+	// explainedAt is when the cause last explained the problem.
+	explainedAt time.Time
+}
+
+// isNews reports whether p is in a state that no message accounts for.
+func (p *problem) isNews() bool {
+	return p.present && !p.Told.cover(&p.last) && !p.Explained.cover(&p.last)
+}
+
+// isEffect reports whether p is in a state that follows from its cause.
+func (p *problem) isEffect() bool { return p.present && p.Explained.cover(&p.last) }
+
+// isSpreading reports whether further problems may be attributed to p without a message. An old failure is not, or
+// it would hide unrelated problems for as long as it lasts. One that has just ended is, because things restart then.
+func (p *problem) isSpreading(now time.Time) bool {
+	if !p.present {
+		return p.last.Health == meta.HealthFailing || p.Told.failing()
+	}
+	return p.last.Health == meta.HealthFailing && (p.isNews() || now.Sub(p.ToldAt) < spreadTime)
+}
+
+func (p *problem) goneFor(now time.Time, d time.Duration) bool {
+	return !p.goneAt.IsZero() && now.Sub(p.goneAt) >= d
+}
+
+func (p *problem) detach() {
+	p.Cause = ""
+	p.Explained = nil
+}
+
+// tracker decides which messages follow from a series of observations. It does no I/O.
+type tracker struct {
+	problems map[string]*problem // by ID
+	// reportedAt and resolvedAt are the times of the latest message of each type.
+	reportedAt, resolvedAt time.Time
+}
+
+// newTracker continues with the result of [tracker.stored], which may be nil.
+func newTracker(stored map[string]*problem, now time.Time) *tracker {
+	t := &tracker{problems: map[string]*problem{}}
+	for id, p := range stored {
+		p.explainedAt = now
+		t.problems[id] = p
+	}
+	return t
+}
+
+// stored returns the problems that a restart must not forget.
+func (t *tracker) stored() map[string]*problem {
+	kept := maps.Clone(t.problems)
+	maps.DeleteFunc(kept, func(_ string, p *problem) bool { return len(p.Told) == 0 && p.Cause == "" && p.Recoveries == 0 })
+	return kept
+}
+
+func (t *tracker) ids() []string { return slices.Sorted(maps.Keys(t.problems)) }
+
+// observe records the findings of one interval. If complete is set, a subject without a finding no
+// longer exists; otherwise its health is unknown.
+func (t *tracker) observe(findings []Finding, complete bool, now time.Time) {
+	seen := map[string]bool{}
+	for _, f := range findings {
+		seen[f.ID] = true
+		t.record(f, now)
+	}
+	for id := range t.problems {
+		switch {
+		case seen[id]:
+		case complete:
+			t.record(Finding{ID: id}, now)
+		default:
+			t.record(Finding{ID: id, Health: meta.HealthProgressing}, now)
+		}
+	}
+	t.attribute(now)
+	for _, p := range t.problems {
+		// The reason often changes as a failure unfolds, as from an unreachable host to a fenced one.
+		noWorse := p.last.Health == meta.HealthWarning || p.Told.failing()
+		if p.isNews() && len(p.Told) > 0 && noWorse && now.Sub(p.ToldAt) < spreadTime {
+			p.Told.add(&p.last)
+		}
+		if p.isNews() {
+			p.untoldFor += interval
+			p.newsAt = now
+		} else if now.Sub(p.newsAt) >= forgetAfter {
+			p.untoldFor = 0
+		}
+	}
+}
+
+func (t *tracker) record(f Finding, now time.Time) {
+	p := t.problems[f.ID]
+	if p == nil {
+		if !f.needsAttention() {
+			return
+		}
+		p = &problem{}
+		t.problems[f.ID] = p
+	}
+	p.present = f.needsAttention()
+	p.health = f.Health
+	// A retry or a change of the spec makes an object progress for a while, which is not yet a recovery.
+	undecided := f.Health == meta.HealthProgressing && len(p.Told) > 0
+	switch {
+	case p.present:
+		if len(p.Told) == 0 && p.untoldFor == 0 && p.Cause == "" {
+			p.Since = cmp.Or(f.Since, now)
+		}
+		p.Name = f.Name
+		p.last = f
+		p.goneAt = time.Time{}
+	case undecided:
+		p.goneAt = time.Time{}
+	case p.goneAt.IsZero():
+		p.goneAt = now
+	}
+}
+
+// root returns the problem at the end of the chain of causes of p, which may be p.
+func (t *tracker) root(p *problem) *problem {
+	for t.problems[p.Cause] != nil {
+		p = t.problems[p.Cause]
+	}
+	return p
+}
+
+// leadsTo reports whether the chain of causes from p, inclusive, contains target.
+func (t *tracker) leadsTo(p, target *problem) bool {
+	for ; p != nil; p = t.problems[p.Cause] {
+		if p == target {
+			return true
+		}
+	}
+	return false
+}
+
+// attribute finds causes for new problems, and detaches the problems that have outlasted theirs.
+func (t *tracker) attribute(now time.Time) {
+	ids := t.ids()
+	serving := map[string][]string{}
+	for _, id := range ids {
+		for _, key := range t.problems[id].last.Serves {
+			serving[key] = append(serving[key], id)
+		}
+	}
+	for _, id := range ids {
+		p := t.problems[id]
+		if p.Cause != "" && t.problems[p.Cause] == nil {
+			p.detach()
+		}
+		var candidates []string
+		for _, key := range p.last.Needs {
+			candidates = append(candidates, serving[key]...)
+		}
+		active := slices.DeleteFunc(slices.Clone(candidates), func(id string) bool {
+			c := t.problems[id]
+			return !c.isEffect() && c.health != meta.HealthFailing
+		})
+		spreading := func(id string) bool {
+			c := t.problems[id]
+			return !t.leadsTo(c, p) && t.root(c).isSpreading(now)
+		}
+		switch {
+		case p.isNews():
+			// A cause that has passed counts too: a VM that has failed over is healthy before its guest is.
+			all := slices.Concat(active, candidates)
+			if i := slices.IndexFunc(all, spreading); i >= 0 {
+				p.explain(all[i], now)
+			}
+		case !p.isEffect():
+		case slices.Contains(active, p.Cause):
+			p.explainedAt = now
+		default:
+			if i := slices.IndexFunc(active, spreading); i >= 0 {
+				p.explain(active[i], now)
+			} else if now.Sub(p.explainedAt) >= catchUpTime {
+				p.detach()
+			}
+		}
+	}
+}
+
+func (p *problem) explain(cause string, now time.Time) {
+	p.Cause = cause
+	p.Explained.add(&p.last)
+	p.explainedAt = now
+}
+
+// incident is a problem with all that follow from it, directly or not.
+type incident struct {
+	*problem
+	effects []*problem
+}
+
+// incidents returns an incident for each problem that matches, the most urgent first.
+func (t *tracker) incidents(matches func(*problem) bool) []incident {
+	var found []incident
+	index := map[*problem]int{}
+	ids := t.ids()
+	for _, id := range ids {
+		if p := t.problems[id]; matches(p) {
+			index[p] = len(found)
+			found = append(found, incident{problem: p})
+		}
+	}
+	for _, id := range ids {
+		p := t.problems[id]
+		for c := t.problems[p.Cause]; c != nil; c = t.problems[c.Cause] {
+			if i, ok := index[c]; ok {
+				found[i].effects = append(found[i].effects, p)
+				break
+			}
+		}
+	}
+	rank := map[meta.Health]int{meta.HealthFailing: -1}
+	slices.SortStableFunc(found, func(a, b incident) int {
+		return cmp.Or(rank[a.last.Health]-rank[b.last.Health], len(b.effects)-len(a.effects))
+	})
+	return found
+}
+
+// open returns the incidents that have been reported and still last.
+func (t *tracker) open() []incident {
+	return t.incidents(func(p *problem) bool { return p.present && len(p.Told) > 0 })
+}
+
+// announce returns the messages that are due, and regards them as delivered.
+func (t *tracker) announce(now time.Time) (messages []*message) {
+	if now.Sub(t.reportedAt) >= patience {
+		due := t.incidents(func(p *problem) bool { return p.isNews() && p.untoldFor > patience })
+		if len(due) > 0 {
+			messages = append(messages, attentionMessage(due, now))
+			t.reportedAt = now
+		}
+		for _, p := range due {
+			p.Told.add(&p.last)
+			p.ToldAt = now
+			p.untoldFor = 0
+			p.detach()
+		}
+	}
+	if recovered := t.recovered(now); len(recovered) > 0 && now.Sub(t.resolvedAt) >= patience {
+		t.resolvedAt = now
+		messages = append(messages, recoveryMessage(recovered, now))
+		for _, i := range recovered {
+			i.Told = nil
+			i.Recoveries = min(i.Recoveries+1, len(recoveryHolds)-1)
+			i.RecoveredAt = now
+			i.last = Finding{}
+			for _, effect := range i.effects {
+				effect.detach()
+			}
+		}
+	}
+	maps.DeleteFunc(t.problems, func(_ string, p *problem) bool {
+		unrelated := len(p.Told) == 0 && p.Cause == ""
+		return unrelated && p.goneFor(now, forgetAfter) && now.Sub(p.RecoveredAt) >= relapseTime
+	})
+	return messages
+}
+
+// recovered returns the reported incidents that are over, including their effects.
+func (t *tracker) recovered(now time.Time) []incident {
+	over := t.incidents(func(p *problem) bool { return len(p.Told) > 0 && p.goneFor(now, recoveryHolds[p.Recoveries]) })
+	return slices.DeleteFunc(over, func(i incident) bool { return slices.ContainsFunc(i.effects, (*problem).isEffect) })
+}
