@@ -438,6 +438,14 @@ ipxe-kernel)
 	[ -e /usr/lib/ipxe/ipxe.lkrn ] || install iPXE ipxe
 	echo /usr/lib/ipxe/ipxe.lkrn
 	;;
+glewlwyd)
+	if ! command -v glewlwyd >/dev/null; then
+		without_services glewlwyd.service
+		# The package fails to install without a database of its own.
+		install "glewlwyd; its service does not have to run" dbconfig-sqlite3 glewlwyd
+	fi
+	command -v glewlwyd
+	;;
 nginx)
 	export PATH="$PATH:/usr/sbin"
 	command -v nginx >/dev/null || install nginx nginx-light
@@ -486,7 +494,7 @@ taloslab)
 	taloslab
 	;;
 *)
-	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|nginx|versitygw|aiosmtpd|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|ceph-tools|swtpm|debian-guest|installer|taloslab" >&2
+	echo "usage: tools/need.sh tofu|pinned-tofu|kubectl|helm|kubernetes|cilium-chart|metallb-chart|metallb-controller|metallb-speaker|local-path-provisioner|promtool|package-tools|talosctl|golangci-lint|actionlint|shellcheck|gotestsum|postgres|age|dnsmasq|ipxe-kernel|glewlwyd|nginx|versitygw|aiosmtpd|mosquitto|redis|kfake|rabbitmq|mariadb|mongodb|opensearch|openstack|chromium|node-modules|qemu|guest|talosim-guest|signed-guest|ceph-tools|swtpm|debian-guest|installer|taloslab" >&2
 	exit 2
 	;;
 esac

@@ -84,7 +84,7 @@ prepare() {
 		./test/metal) need_root && need guest versitygw tofu ceph-tools ;;
 		./internal/metal/* | ./tools/guest/*) need_root && need guest versitygw ;;
 		./test/atlas) need_root && need guest talosim-guest tofu kubectl postgres nginx dnsmasq ceph-tools ;;
-		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules installer ceph-tools ;;
+		./test/console) need_root && need guest talosim-guest tofu kubectl chromium node-modules glewlwyd installer ceph-tools ;;
 		./test/deploy) need tofu helm promtool ;;
 		./test/talos) need_root && need tofu kubectl talosctl taloslab guest talosim-guest ;;
 		./test) need mosquitto tofu kubectl postgres nginx openstack ;;

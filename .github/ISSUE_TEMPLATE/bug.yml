@@ -27,5 +27,4 @@ body:
     id: logs
     attributes:
       label: Status and logs
-      description: The output of `freehold describe` for the affected object, and the logs. Remove secrets first.
-      render: text
+      description: Attach the archive from `freehold support-bundle`, after you have looked through it, and name the affected object.

@@ -30,3 +30,20 @@ type ComponentStatus struct {
 	Since   time.Time `json:"since" doc:"Time of the last status transition."`
 	Message string    `json:"message,omitempty" doc:"Status details or the error."`
 }
+
+// ConditionVersionSkew is present, and True, on a host or node whose version the server does not support.
+const ConditionVersionSkew = "VersionSkew"
+
+// Routes that return a [ProcessLog]. They differ only among replicas.
+const (
+	ServerLogPath = "/api/v1/server-log" // of the server that receives the request
+	LeaderLogPath = "/api/v1/leader-log" // of the server that runs the controllers
+)
+
+// ProcessLog is the part of its log that a server or metald keeps in memory.
+type ProcessLog struct {
+	Replica   string    `json:"replica,omitempty" doc:"The name of the server, if it is a replica."`
+	Version   string    `json:"version" doc:"The version of the process."`
+	StartedAt time.Time `json:"startedAt" doc:"When the process started. Earlier lines are not kept."`
+	Lines     []string  `json:"lines" doc:"Recent lines, oldest first. Each is a JSON object. Warnings and errors are kept longer than other lines."`
+}

@@ -11,6 +11,7 @@ import (
 	"net/netip"
 	"strings"
 
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/internal/httpapi"
 )
@@ -89,6 +90,11 @@ func (c *Client) RenewCredentials(ctx context.Context, request metalv1.Credentia
 // Region returns the mesh peers and the record of the last sync.
 func (c *Client) Region(ctx context.Context) (*metalv1.Region, error) {
 	return call[metalv1.Region](ctx, c, http.MethodGet, "/v1/region", nil)
+}
+
+// Log returns the recent log of metald.
+func (c *Client) Log(ctx context.Context) (*meta.ProcessLog, error) {
+	return call[meta.ProcessLog](ctx, c, http.MethodGet, "/v1/log", nil)
 }
 
 // Sync replaces the host's mesh peers, prefetched images and trusted keys, and returns its status.

@@ -145,6 +145,8 @@ func commonFlags(f *pflag.FlagSet, listenHost string) {
 	f.String("listen", listenHost+":9000", "listen address of the API for the regional controller")
 	f.String("coordination-listen", listenHost+":9001", "listen address of the API for other hosts")
 	f.String("stream-listen", listenHost+":9002", "listen address for migration data")
+	f.String("metrics-listen", "", "listen address for Prometheus, with plain HTTP; any but a loopback address requires a token (default: none)")
+	settings.PathFlag(f, "metrics-token-file", "file that contains the bearer token that Prometheus must send")
 	f.Bool("require-migration-grant", false, "require a grant signed by a trusted key to migrate a VM from this host (always on after metald join)")
 	f.Int("mesh-port", 51820, "UDP port of the WireGuard mesh")
 	f.String("uplink", "", "external network interface (default: the interface of the default route)")

@@ -75,6 +75,13 @@ groups:
         annotations:
           summary: Two agents use the identity of one node.
           description: Find the node with "freehold get nodes", and enroll the clone as a new node.
+      - alert: FreeholdVersionSkew
+        expr: max by (job, kind) (freehold_object_unhealthy{kind=~"Host|Node", reason="VersionSkew"})
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: The server does not support the version of a {{ $labels.kind }}.
+          description: Run "freehold status" to see what to upgrade.
   - name: freehold-server
     rules:
       - alert: FreeholdDown

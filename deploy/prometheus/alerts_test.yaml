@@ -1,5 +1,5 @@
 # Run with "promtool test rules". Each case lists all alerts that fire, so it also shows what is quiet.
-rule_files: [alerts.yaml]
+rule_files: [alerts.yaml, host-alerts.yaml]
 tests:
   - name: the server goes down
     interval: 1m
@@ -170,3 +170,41 @@ tests:
         eval_time: 65m
         exp_samples:
           - {value: 1, labels: '{alertname="FreeholdMessagesUndelivered", severity="warning"}'}
+
+  - name: versions drift apart
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x90}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Node", name="a", health="warning", reason="VersionSkew"}', values: 1x90}
+      - {series: 'freehold_object_unhealthy{job="freehold", kind="Node", name="b", health="warning", reason="VersionSkew"}', values: 1x90}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 59m}
+      - expr: *firing
+        eval_time: 61m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdVersionSkew", severity="warning", kind="Node"}'}
+
+  - name: hosts fail
+    interval: 1m
+    input_series:
+      - {series: 'up{job="freehold", instance="a"}', values: 1x40}
+      - {series: 'freehold_reconcile_failing_keys{job="freehold", instance="a"}', values: 1x40}
+      - {series: 'up{job="metald", instance="h1"}', values: 0x40}
+      - {series: 'up{job="metald", instance="h2"}', values: 1x40}
+      - {series: 'freehold_host_faults{job="metald", instance="h2"}', values: 1x40}
+      - {series: 'freehold_host_unattended_seconds{job="metald", instance="h2"}', values: 0+60x40}
+      - {series: 'freehold_reconcile_failing_keys{job="metald", instance="h2"}', values: 1x40}
+      - {series: 'freehold_host_capacity{job="metald", instance="h2", resource="storage_bytes"}', values: 100x40}
+      - {series: 'freehold_host_available{job="metald", instance="h2", resource="storage_bytes"}', values: 4x40}
+      - {series: 'freehold_host_capacity{job="metald", instance="h3", resource="cpu_cores"}', values: 8x40}
+      - {series: 'freehold_host_available{job="metald", instance="h3", resource="cpu_cores"}', values: 0x40}
+    promql_expr_test:
+      - {expr: *firing, eval_time: 4m}
+      - expr: *firing
+        eval_time: 40m
+        exp_samples:
+          - {value: 1, labels: '{alertname="FreeholdMetaldDown", severity="critical", instance="h1"}'}
+          - {value: 1, labels: '{alertname="FreeholdMetaldFault", severity="critical", instance="h2"}'}
+          - {value: 1, labels: '{alertname="FreeholdMetaldUnattended", severity="warning", instance="h2"}'}
+          - {value: 1, labels: '{alertname="FreeholdMetaldStorageLow", severity="warning", instance="h2"}'}
+          - {value: 1, labels: '{alertname="FreeholdMetaldReconcileFailing", severity="warning", instance="h2"}'}

@@ -17,6 +17,7 @@ import (
 	"freehold.dev/freehold/internal/cli/demo"
 	"freehold.dev/freehold/internal/cli/hub"
 	"freehold.dev/freehold/internal/cli/resource"
+	"freehold.dev/freehold/internal/cli/support"
 )
 
 // Options is the process environment of the CLI.
@@ -58,7 +59,7 @@ func Attach(root *cobra.Command, o Options) {
 		}
 	}
 
-	generic := append(a.Commands(), a.CreateCommand(), a.statusCommand())
+	generic := append(a.Commands(), a.CreateCommand(), a.statusCommand(), support.Command(a.Env))
 	for _, cmd := range slices.Concat(generic, tenantCommands) {
 		cmd.AddCommand(actions(cmd.Name())...)
 	}

@@ -16,7 +16,10 @@ func withAdvice(sources []summary.Source) []summary.Source {
 	return sources
 }
 
-const halted = "Remove the cause, revert the change, or override the halt."
+const (
+	halted = "Remove the cause, revert the change, or override the halt."
+	skewed = "Upgrade the older program. Workloads keep running meanwhile."
+)
 
 // advice has the [summary.Source.Advice] of each kind.
 var advice = map[string]map[string]string{
@@ -56,6 +59,7 @@ var advice = map[string]map[string]string{
 		"Unreachable": "Check that metald is running and reachable.",
 		"Fenced":      "Repair the host and start it. The fence is then lifted automatically.",
 		"Degraded":    "Fix the fault on the host. Its VMs can still be deleted.",
+		"VersionSkew": skewed,
 		"Draining":    "Free capacity on other hosts, or fix the cause that each VM reports.",
 
 		"RenewalFailing":      "Let the host reach the server's URL, or join it again, before its certificate expires.",
@@ -119,7 +123,8 @@ var advice = map[string]map[string]string{
 		"*": "Repair the service or replace the URL, and send a test message. Waiting messages are retried automatically.",
 	},
 	"Node": {
-		"offline": "Check that freehold-agent is running and can reach the server.",
+		"offline":     "Check that freehold-agent is running and can reach the server.",
+		"VersionSkew": skewed,
 	},
 	"Stream": {
 		"node_offline":      "Bring its node back online.",

@@ -60,7 +60,7 @@ func (s *Server) buildAPI(context.Context) error {
 	fleet.RegisterTokens(api, audited(s.Store))
 	auditapi.Register(api, s.Store)
 	summaries := summary.Register(api, summary.Config{
-		Store: s.Store, Sources: withAdvice(append(resources.Summaries(), hubapi.Summaries()...)), Logger: s.Logger, Authorize: identityapi.Authorize,
+		Store: s.Store, Sources: withAdvice(append(resources.Summaries(), hubapi.Summaries(s.config.Version)...)), Logger: s.Logger, Authorize: identityapi.Authorize,
 	})
 	s.metrics.MustRegister(summaries)
 	s.serveNotifications(api, resources, summaries)

@@ -190,7 +190,7 @@ func (s *Server) restoreVMs(syncer *hosts.Syncer) error {
 func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller, balancers hosts.Balancers) *hosts.Syncer {
 	return hosts.NewSyncer(hosts.Config{
 		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: machines.Observe, ObserveVolumes: disks.Observe,
-		CA:         s.atlas.ca,
+		CA: s.atlas.ca, Version: s.config.Version,
 		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.PermanentKey("freehold atlas roster key"), Balancers: balancers,
 	})
 }
@@ -206,6 +206,7 @@ func (s *Server) setMesh(ctx context.Context) (err error) {
 func (s *Server) serveAtlas(api *rest.API) {
 	hosts.Register(api, audited(s.Store), s.atlas.ca, s.atlas.mesh)
 	s.atlas.rotator.Register(api)
+	hosts.RegisterLog(api, s.Store, s.atlas.connect)
 	vms.Register(api, vms.Routes{Store: s.Store, Connect: s.atlas.connect, Signer: s.atlas.signer})
 	vms.RegisterAddressMove(api, audited(s.Store), checkMachineAddress)
 	failover.Register(api, s.Store, s.soleAddresses)

@@ -62,7 +62,7 @@ func (s *Server) buildHub(ctx context.Context) error {
 
 func (s *Server) hubConfig() hubapi.Config {
 	return hubapi.Config{
-		Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, Live: s.hub.presence, Sealer: s.rootKey,
+		Store: s.Store, Ledger: s.hub.ledger, Linter: s.linter, Live: s.hub.presence, Sealer: s.rootKey, Version: s.config.Version,
 		Components: bento.Components, CheckNodeOwner: s.checkNodeOwner, NodeOwner: s.nodeOwner, Values: s.hub.values.Describe,
 		Caller: func(ctx context.Context) hubapi.Caller {
 			c := identity.FromContext(ctx)

@@ -207,3 +207,34 @@ func TestScheduledBackupRestores(t *testing.T) {
 	noError(t, err)
 	startOn(t, restored.Data) // The backup has supplied the root key.
 }
+
+func TestPostgresReplicasReportVersionsAndLogs(t *testing.T) {
+	st := server.Storage{DatabaseURL: services.Postgres(t).DSN, RootKey: newRootKey()}
+	awaitReplicas := func(s *servertest.Server, want string) {
+		t.Helper()
+		wait.Until(t, "the status has "+want, func() (string, bool) {
+			status, err := s.Admin.Status(t.Context())
+			text := fmt.Sprint(status, err)
+			return text, strings.Contains(text, want)
+		})
+	}
+	start := func(version string) *servertest.Server {
+		config := configOn(t, st)
+		config.Version = version
+		return servertest.Start(t, config)
+	}
+	leader := start("v0.3.0")
+	awaitReplicas(leader, "runs v0.3.0")
+	follower := start("v0.1.0")
+	awaitReplicas(follower, "freehold v0.1.0 is too old")
+	awaitReplicas(leader, "freehold v0.1.0 is too old")
+
+	leader.Logger.Error("only on the leader")
+	own, err := follower.Admin.ServerLog(t.Context())
+	noError(t, err)
+	forwarded, err := follower.Admin.LeaderLog(t.Context())
+	noError(t, err)
+	if own.Version != "v0.1.0" || own.Replica == forwarded.Replica || !strings.Contains(fmt.Sprint(forwarded.Lines), "only on the leader") {
+		t.Errorf("the follower's log: %+v\nthe leader's: %+v", own, forwarded)
+	}
+}

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"net/http"
+	"net/url"
 	"os"
 	"strings"
 	"sync/atomic"
@@ -33,6 +34,7 @@ import (
 // each term as the leader, so that no stale state survives from an earlier term.
 type replica struct {
 	name    string
+	version string
 	elector *lease.Elector
 	peers   *peer.Network
 	// leader is the assembly of the current term, or nil.
@@ -45,7 +47,8 @@ const (
 	handoverGrace = 3 * time.Second
 	// electionPause is enough for another replica to take over a released lease.
 	electionPause = 2 * time.Second
-	// peerHealthPath serves the health of the leader's components on the peer address.
+	// peerHealthPath serves the health of the leader's components on the peer address. The query
+	// has the name and the version of the replica that asks.
 	peerHealthPath    = "/peer/health"
 	peerHealthTimeout = 3 * time.Second
 )
@@ -64,7 +67,7 @@ func (s *Server) joinReplicas(ctx context.Context) error {
 	s.onClose(peers.Close)
 	s.Store = lease.Fence(s.Store)
 	s.workers = append(s.workers, s.watchRootKey)
-	s.replica = &replica{name: name, elector: elector, peers: peers}
+	s.replica = &replica{name: name, version: s.config.Version, elector: elector, peers: peers}
 	return nil
 }
 
@@ -199,6 +202,8 @@ func (s *Server) lead(ctx context.Context, term *lease.Term, listener net.Listen
 	if err := leader.buildPlanes(ctx); err != nil {
 		return err
 	}
+	versions := newReplicaVersions(s.config.Version)
+	leader.addHealthCheck("replicas", versions.health)
 	s.replica.leader.Store(leader)
 	defer s.replica.leader.Store(nil)
 	if err := s.applies.Lead(ctx); err != nil {
@@ -211,6 +216,9 @@ func (s *Server) lead(ctx context.Context, term *lease.Term, listener net.Listen
 	}
 	handler := http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
 		if r.URL.Path == peerHealthPath {
+			if query := r.URL.Query(); query.Has("replica") {
+				versions.record(query.Get("replica"), query.Get("version"))
+			}
 			leader.health.ServeHTTP(w, r)
 			return
 		}
@@ -246,7 +254,8 @@ func (r *replica) Gather() ([]*dto.MetricFamily, error) {
 func (r *replica) leaderHealth(ctx context.Context) (components []meta.ComponentStatus, err error) {
 	ctx, cancel := context.WithTimeout(ctx, peerHealthTimeout)
 	defer cancel()
-	err = r.peers.Get(ctx, peerHealthPath, &components)
+	query := url.Values{"replica": {r.name}, "version": {r.version}}
+	err = r.peers.Get(ctx, peerHealthPath+"?"+query.Encode(), &components)
 	return components, err
 }
 

@@ -26,6 +26,7 @@ import (
 	hubapi "freehold.dev/freehold/internal/hub/api"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/kernel/audit"
+	"freehold.dev/freehold/internal/kernel/logtail"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/rest"
 	"freehold.dev/freehold/internal/kernel/secrets"
@@ -174,7 +175,8 @@ func (s *Server) PrintReady(out io.Writer, extra ...string) error {
 
 // buildKernel creates the components that all planes use.
 func (s *Server) buildKernel(ctx context.Context) (err error) {
-	if s.Logger, err = settings.Logger(s.config.LogLevel); err != nil {
+	tail := logtail.New(s.config.Version)
+	if s.Logger, err = settings.Logger(s.config.LogLevel, tail); err != nil {
 		return err
 	}
 	if err := os.MkdirAll(string(s.config.Data), 0o700); err != nil {
@@ -216,7 +218,10 @@ func (s *Server) buildKernel(ctx context.Context) (err error) {
 		return err
 	}
 	s.watchDisk()
-	s.status = system.Config{Version: s.config.Version, Metrics: s.metrics, Health: s.health}
+	s.status = system.Config{Version: s.config.Version, Metrics: s.metrics, Health: s.health, Log: tail.Read}
+	if s.replica != nil {
+		s.status.Replica = s.replica.name
+	}
 	if s.config.TLSCert == "" {
 		s.status.Fingerprint = s.fingerprint
 	}

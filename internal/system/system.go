@@ -1,4 +1,4 @@
-// Package system serves the liveness, readiness, version, status and metrics endpoints.
+// Package system serves the liveness, readiness, version, status, log and metrics endpoints.
 package system
 
 import (
@@ -26,6 +26,9 @@ type Config struct {
 	Fingerprint string
 	// Metrics, if set, is served at /metrics.
 	Metrics prometheus.Gatherer
+	// Log returns the recent log of the process, and Replica is its name among replicas.
+	Log     func() meta.ProcessLog
+	Replica string
 }
 
 // Probe is the response to a successful liveness or readiness probe.
@@ -38,6 +41,7 @@ type (
 	probeOutput   struct{ Body Probe }
 	statusOutput  struct{ Body meta.ServerStatus }
 	versionOutput struct{ Body meta.ServerVersion }
+	logOutput     struct{ Body meta.ProcessLog }
 )
 
 const (
@@ -45,7 +49,7 @@ const (
 	failing = "failing"
 )
 
-// Register adds /healthz, /readyz, /version, /api/v1/status and /metrics.
+// Register adds /healthz, /readyz, /version, /api/v1/status, the log routes and /metrics.
 func Register(a *rest.API, c Config) {
 	version := meta.ServerVersion{Version: c.Version, GoVersion: runtime.Version(), Platform: runtime.GOOS + "/" + runtime.GOARCH, OpenTofu: c.OpenTofu}
 	started := time.Now().UTC().Truncate(time.Second)
@@ -97,6 +101,15 @@ func Register(a *rest.API, c Config) {
 		}
 		return &statusOutput{Body: s}, nil
 	})
+	readLog := func(context.Context, *struct{}) (*logOutput, error) {
+		log := c.Log()
+		log.Replica = c.Replica
+		return &logOutput{Body: log}, nil
+	}
+	rest.Register(a, op(meta.ServerLogPath, "get-server-log", rest.Admin, "Get the recent log of this server"), readLog)
+	leaderLog := op(meta.LeaderLogPath, "get-leader-log", rest.Admin, "Get the recent log of the server that runs the controllers")
+	leaderLog.AnyReplica = false
+	rest.Register(a, leaderLog, readLog)
 	if c.Metrics != nil {
 		metrics := op("/metrics", "get-metrics", rest.View, "Prometheus metrics")
 		metrics.Hidden = true

@@ -39,6 +39,8 @@ func TestConsoleForms(t *testing.T) { runBrowser(t, "forms.spec.js") }
 
 func TestSingleSignOn(t *testing.T) { runBrowser(t, "sso.spec.js") }
 
+func TestSingleSignOnWithGlewlwyd(t *testing.T) { runBrowser(t, "glewlwyd.spec.js") }
+
 func TestConsoleWithRegion(t *testing.T) { runBrowser(t, "region.spec.js") }
 
 func TestInstallFromISO(t *testing.T) { runBrowser(t, "screen.spec.js") }

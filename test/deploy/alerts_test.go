@@ -20,9 +20,10 @@ import (
 const alerts = repository + "/deploy/prometheus"
 
 func TestAlertRules(t *testing.T) {
-	run(t, proctest.Tool(t, "promtool"), "check", "rules", "--lint-fatal", alerts+"/alerts.yaml")
+	run(t, proctest.Tool(t, "promtool"), "check", "rules", "--lint-fatal", alerts+"/alerts.yaml", alerts+"/host-alerts.yaml")
 	run(t, proctest.Tool(t, "promtool"), "test", "rules", alerts+"/alerts_test.yaml")
-	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(readFile(t, alerts, "alerts.yaml"), -1) {
+	rules := readFile(t, alerts, "alerts.yaml") + readFile(t, alerts, "host-alerts.yaml")
+	for _, alert := range regexp.MustCompile(`alert: (\w+)`).FindAllStringSubmatch(rules, -1) {
 		contains(t, readFile(t, alerts, "alerts_test.yaml"), alert[1])
 		contains(t, readFile(t, repository, "docs/how-to/monitor-a-server.md"), alert[1])
 	}

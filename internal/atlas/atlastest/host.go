@@ -59,6 +59,7 @@ type Host struct {
 	power               Power
 	cutFromCeph         bool
 	recordFormat        int
+	version             string
 	sessions            map[keyID]*session
 }
 
@@ -104,6 +105,12 @@ func (h *Host) work() {
 func (h *Host) SetDown(down bool) {
 	defer h.lock()()
 	h.down = down
+}
+
+// SetVersion changes the version of metald that the host reports.
+func (h *Host) SetVersion(version string) {
+	defer h.lock()()
+	h.version = version
 }
 
 // SetCapacity changes what the host offers.
@@ -415,7 +422,7 @@ func (h *Host) SetSilentPeers(names ...string) {
 
 func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 	unlock := h.lock()
-	versions := map[string]string{"metald": "test", metalv1.RecordFormatKey: strconv.Itoa(h.recordFormat)}
+	versions := map[string]string{"metald": cmp.Or(h.version, "test"), metalv1.RecordFormatKey: strconv.Itoa(h.recordFormat)}
 	report := metalv1.HostReport{
 		Capacity:        metalv1.HostCapacity{Total: h.total(), Available: h.available(nil)},
 		VirtualMachines: []metalv1.VMReport{},

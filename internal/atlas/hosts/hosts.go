@@ -33,12 +33,12 @@ var hostInfo = &resource.Info{
 	DeleteFlags:   map[string]string{resource.FlagForce: "Remove the host even if it has VMs, volumes or load balancers. The VMs and volumes become Lost, and nothing is stopped."},
 	Conditions: []string{
 		atlasv1.ConditionDrained, atlasv1.ConditionMeshConnected, atlasv1.ConditionSpaceReclaimed, atlasv1.ConditionFenced,
-		atlasv1.ConditionCertificateRenewed,
+		atlasv1.ConditionCertificateRenewed, meta.ConditionVersionSkew,
 	},
 	Health: summary.Rules{
 		reasonUnreachable: meta.HealthFailing, reasonUntrusted: meta.HealthFailing,
 		reasonSyncFailed: meta.HealthFailing, reasonMeshKeyChanged: meta.HealthFailing,
-		atlas.ReasonHostDegraded: meta.HealthFailing,
+		atlas.ReasonHostDegraded: meta.HealthFailing, meta.ConditionVersionSkew: meta.HealthWarning,
 	},
 	Columns: []meta.Column{
 		{Name: "READY", JSONPath: "{" + readyCondition + ".status}"},

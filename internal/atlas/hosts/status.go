@@ -18,6 +18,7 @@ import (
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/kernel/resource"
+	"freehold.dev/freehold/internal/kernel/skew"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -32,6 +33,9 @@ const (
 
 // reasonNoRoomToMerge is the reason of the SpaceReclaimed condition.
 const reasonNoRoomToMerge = "NoRoomToMerge"
+
+// reasonUnsupportedVersion is the reason of the VersionSkew condition.
+const reasonUnsupportedVersion = "UnsupportedVersion"
 
 // meshKeyVersion is the entry of a host's versions that holds its mesh key.
 const meshKeyVersion = "mesh_public_key"
@@ -102,6 +106,16 @@ func recordBlockedMerges(s *atlasv1.HostStatus, ids []string) {
 	message := fmt.Sprintf("the host has no room to merge the unneeded disk layers of %.500s; "+
 		"free space on it, or delete the remaining snapshots of those VMs", atlas.Abbreviate(ids, 5))
 	atlas.SetCondition(&s.Readiness, atlasv1.ConditionSpaceReclaimed, false, reasonNoRoomToMerge, message)
+}
+
+// recordSkew compares the version that the host last reported with the server's.
+func recordSkew(s *atlasv1.HostStatus, server string) {
+	err := skew.Host.Check(server, s.Versions["metald"])
+	if err == nil {
+		atlas.RemoveCondition(&s.Readiness, meta.ConditionVersionSkew)
+		return
+	}
+	atlas.SetCondition(&s.Readiness, meta.ConditionVersionSkew, true, reasonUnsupportedVersion, err.Error())
 }
 
 // steadyDisk returns the disk capacity to record. It ignores small changes where it can, because a
@@ -176,6 +190,7 @@ func (x *session) record(ctx context.Context, unknown []atlasv1.UnknownVM, chang
 	after.Conditions = slices.Clone(after.Conditions)
 	after.UnknownVMs = unknown
 	change(&after)
+	recordSkew(&after, x.config.Version)
 	if resource.EqualJSON(before, after) {
 		return
 	}
@@ -192,6 +207,7 @@ func (x *session) record(ctx context.Context, unknown []atlasv1.UnknownVM, chang
 			return slices.ContainsFunc(vms, func(vm *atlas.VM) bool { return atlas.MetalID(&vm.Metadata) == u.ID })
 		})
 		change(&host.Status)
+		recordSkew(&host.Status, x.config.Version)
 		return atlas.SaveHost(tx, host)
 	})
 	failure := err != nil && !errors.Is(err, store.ErrNotFound) && ctx.Err() == nil

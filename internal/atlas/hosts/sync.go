@@ -33,6 +33,8 @@ type Config struct {
 	Logger  *slog.Logger
 	// CA is what the credentials of hosts are kept up to date with.
 	CA *CA
+	// Version is the server's, with which those of the hosts are compared.
+	Version string
 	// Mesh is the prefix of the VMs' mesh addresses.
 	Mesh netip.Prefix
 	// TrustedKey verifies console tokens and migration grants.

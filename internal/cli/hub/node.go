@@ -41,7 +41,7 @@ func (a *app) nodeKind() *resource.Kind {
 			Description: "A Linux host that runs streams with freehold-agent. It is ready when it is online and its configuration is in sync.",
 			Path:        "/api/v1/nodes",
 			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
-			Conditions:  []string{hubv1.ConditionIdentityConflict},
+			Conditions:  []string{hubv1.ConditionIdentityConflict, meta.ConditionVersionSkew},
 			Manifests:   nodeManifests,
 			Columns: []meta.Column{
 				nameColumn,
@@ -102,8 +102,11 @@ func (c nodes) object(ctx context.Context, n *hubv1.Node, nodeConfig *hubv1.Stre
 		status.Conditions = append(status.Conditions, meta.Condition{
 			Type: cond.Type, Status: meta.ConditionTrue, Message: cond.Message, LastTransitionTime: cond.Since,
 		})
-		if cond.Type == hubv1.ConditionIdentityConflict {
+		switch cond.Type {
+		case hubv1.ConditionIdentityConflict:
 			status.Summary += " (identity conflict)"
+		case meta.ConditionVersionSkew:
+			status.Summary += " (version skew)"
 		}
 	}
 	var spec configSpec

@@ -59,6 +59,8 @@ type Config struct {
 	NodeOwner func(r store.Reader, node string) (*store.Metadata, error)
 	// Values, if set, describes the secrets and fleet variables that match a node.
 	Values func(store.Reader, *hub.Node) ([]hubv1.ValueOnNode, error)
+	// Version is the server's, with which those of the agents are compared.
+	Version string
 	// Now is the clock (default time.Now).
 	Now func() time.Time
 	// Limit is the mutation rate limit per user.

@@ -88,7 +88,7 @@ func (s *service) renderNode(r store.Reader, n *hub.Node) (hubv1.Node, error) {
 	if err != nil {
 		return hubv1.Node{}, err
 	}
-	w := wireNode(n, counts)
+	w := wireNode(n, counts, s.Version)
 	if at, ok := s.Live.LastReport(n.Name); ok {
 		w.LastReportAt = new(at.UTC())
 	}

@@ -13,10 +13,13 @@ import (
 
 // Summaries returns the summary sources for nodes and streams. They need sources of their own because
 // they are not resource kinds.
-func Summaries() []summary.Source {
+func Summaries(serverVersion string) []summary.Source {
 	age := meta.Column{Name: "AGE", JSONPath: "{.created_at}", Format: meta.FormatAge}
 	return []summary.Source{{
-		Kind: "Node", StoredKind: hub.Nodes.Kind.Name, Access: rest.View, Summarize: summarizeNode,
+		Kind: "Node", StoredKind: hub.Nodes.Kind.Name, Access: rest.View,
+		Summarize: func(_ store.Reader, stored *store.Object) (*meta.Summary, any, error) {
+			return summarizeNode(stored, serverVersion)
+		},
 		Declared: []string{"unschedulable", "drain"},
 		Columns: []meta.Column{
 			{Name: "STATE", JSONPath: "{.state}"},
@@ -36,12 +39,12 @@ func Summaries() []summary.Source {
 	}}
 }
 
-func summarizeNode(_ store.Reader, stored *store.Object) (*meta.Summary, any, error) {
+func summarizeNode(stored *store.Object, serverVersion string) (*meta.Summary, any, error) {
 	obj, err := hub.Nodes.Decode(stored)
 	if err != nil {
 		return nil, nil, err
 	}
-	n := wireNode(obj, nil)
+	n := wireNode(obj, nil, serverVersion)
 	s := &meta.Summary{
 		Name: n.NodeID, Labels: n.Labels, CreatedAt: n.CreatedAt, UpdatedAt: obj.UpdatedAt,
 		Health: meta.HealthHealthy, Reason: string(n.State), Since: n.Since,

@@ -1,8 +1,12 @@
 package api
 
 import (
+	"cmp"
+
 	hubv1 "freehold.dev/freehold/api/hub"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/hub"
+	"freehold.dev/freehold/internal/kernel/skew"
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
@@ -17,14 +21,25 @@ func wireStream(s *hub.Stream) hubv1.Stream {
 	}
 }
 
-func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int) hubv1.Node {
+func wireNode(n *hub.Node, streams map[hubv1.ConvergenceState]int, serverVersion string) hubv1.Node {
 	return hubv1.Node{
 		NodeID: n.Name, State: n.Status.Presence, Since: n.Status.Since, Labels: hub.NodeLabels(n), UnconfirmedLabels: hub.UnconfirmedLabels(n),
 		AgentVersion: n.Status.AgentVersion, ProtocolVersion: n.Status.ProtocolVersion,
-		Capabilities: nonNil(n.Status.Capabilities), Conditions: nonNil(n.Status.Conditions),
+		Capabilities: nonNil(n.Status.Capabilities), Conditions: nodeConditions(n, serverVersion),
 		Unschedulable: n.Spec.Unschedulable, Drain: n.Spec.Drain,
 		Annotations: wireAnnotations(&n.Metadata), Streams: streams, Deleting: n.Deleting(), CreatedAt: n.CreatedAt,
 	}
+}
+
+// nodeConditions adds VersionSkew to the stored conditions. It is derived, because an upgrade of the
+// server changes it without any change to the node.
+func nodeConditions(n *hub.Node, serverVersion string) []hubv1.NodeCondition {
+	conditions := nonNil(n.Status.Conditions)
+	if err := skew.Node.Check(serverVersion, n.Status.AgentVersion); err != nil {
+		since := cmp.Or(n.Status.BootFirstSeenAt, n.Status.Since)
+		conditions = append(conditions, hubv1.NodeCondition{Type: meta.ConditionVersionSkew, Message: err.Error(), Since: since, LastSeen: since})
+	}
+	return conditions
 }
 
 // nonNil returns a copy of list that encodes as [] rather than null when empty.

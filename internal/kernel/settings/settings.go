@@ -4,6 +4,7 @@ package settings
 
 import (
 	"fmt"
+	"io"
 	"log/slog"
 	"os"
 	"strings"
@@ -72,11 +73,13 @@ func Load(cmd *cobra.Command, prefix string, into any) error {
 	return nil
 }
 
-// Logger returns a JSON logger on standard error. level is "debug", "info", "warn" or "error".
-func Logger(level string) (*slog.Logger, error) {
+// Logger returns a JSON logger on standard error, which also writes each line to the copies. level is
+// "debug", "info", "warn" or "error".
+func Logger(level string, copies ...io.Writer) (*slog.Logger, error) {
 	var l slog.Level
 	if err := l.UnmarshalText([]byte(level)); err != nil {
 		return nil, fmt.Errorf("--log-level: %w", err)
 	}
-	return slog.New(slog.NewJSONHandler(os.Stderr, &slog.HandlerOptions{Level: l})), nil
+	out := io.MultiWriter(io.MultiWriter(copies...), os.Stderr)
+	return slog.New(slog.NewJSONHandler(out, &slog.HandlerOptions{Level: l})), nil
 }

@@ -52,6 +52,7 @@ func New(c Config, d Dependencies) *Server {
 	s.registerVMExports()
 	s.registerMigrations()
 	s.registerSync()
+	s.registerLog()
 	s.registerPublic()
 	return s
 }

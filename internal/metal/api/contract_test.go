@@ -391,7 +391,7 @@ func TestDocumentHasEveryRoute(t *testing.T) {
 		PUT/v1/vms/{id}/restore-points/{restore_point} DELETE/v1/vms/{id}/restore-points/{restore_point} PUT/v1/vms/{id}/restores/{restore}
 		PUT/v1/vms/{id}/restores/{restore}/disks/{disk} POST/v1/vms/{id}/restores/{restore}/commit DELETE/v1/vms/{id}/restores/{restore}
 		PUT/v1/vms/{id}/exports/{export} DELETE/v1/vms/{id}/exports/{export} GET/v1/vms/{id}/exports/{export}/disks/{disk}
-		GET/v1/vms/{id}/exports/{export}/files/{file} POST/v1/credentials/renew`)
+		GET/v1/vms/{id}/exports/{export}/files/{file} POST/v1/credentials/renew GET/v1/log`)
 	n := 0
 	for _, methods := range doc.Paths {
 		n += len(methods)

@@ -5,6 +5,7 @@ import (
 	"net/http"
 	"net/netip"
 
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/host"
 	"freehold.dev/freehold/internal/metal/migration"
@@ -29,6 +30,8 @@ type Dependencies struct {
 	Source      Source
 	// Credentials is nil unless the host has joined a server.
 	Credentials Credentials
+	// Log returns the recent log of the process.
+	Log func() meta.ProcessLog
 	// Wake queues a VM for reconciliation.
 	Wake func(id string)
 	// ProbeAddress returns a *network.ConflictError if something else on the LAN has an IPv4 address.

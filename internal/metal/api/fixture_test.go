@@ -20,6 +20,7 @@ import (
 	"testing"
 	"time"
 
+	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/pki"
@@ -80,6 +81,9 @@ func newFixture(t *testing.T) *fixture {
 	config := api.Config{Version: "test", AtlasName: "atlas", Logger: logger}
 	volumes := r.newVolumes()
 	dependencies := api.Dependencies{
+		Log: func() meta.ProcessLog {
+			return meta.ProcessLog{Version: "v0.1.0", StartedAt: time.Date(2027, 1, 5, 6, 0, 0, 0, time.UTC), Lines: []string{`{"level":"INFO","msg":"serving"}`}}
+		},
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
 		Volumes: volumes, Restores: r.newRestores(volumes.Files), Exports: r.newExports(), StorageKeys: shared.New(shared.Config{Store: st}),

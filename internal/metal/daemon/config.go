@@ -3,6 +3,7 @@ package daemon
 import (
 	"errors"
 	"fmt"
+	"io"
 	"log/slog"
 	"net"
 	"os"
@@ -25,6 +26,8 @@ type Config struct {
 	Listen             string `koanf:"listen"`
 	CoordinationListen string `koanf:"coordination-listen"`
 	StreamListen       string `koanf:"stream-listen"`
+	MetricsListen      string `koanf:"metrics-listen"`
+	MetricsTokenFile   string `koanf:"metrics-token-file"`
 	TLSCert            string `koanf:"tls-cert"`
 	TLSKey             string `koanf:"tls-key"`
 	TLSCA              string `koanf:"tls-ca"`
@@ -90,6 +93,9 @@ func (cfg *Config) validate() error {
 	case !namePrefix.MatchString(cfg.NamePrefix):
 		return errors.New("--name-prefix must be at most 8 characters of a-z and 0-9 and end with a letter")
 	}
+	if _, err := cfg.metricsToken(); err != nil {
+		return err
+	}
 	_, err := cfg.logger()
 	return err
 }
@@ -103,8 +109,8 @@ func (cfg *Config) uplinksByBridge() map[string][]string {
 	return uplinks
 }
 
-func (cfg *Config) logger() (*slog.Logger, error) {
-	l, err := settings.Logger(cfg.LogLevel)
+func (cfg *Config) logger(copies ...io.Writer) (*slog.Logger, error) {
+	l, err := settings.Logger(cfg.LogLevel, copies...)
 	if err != nil {
 		return nil, err
 	}

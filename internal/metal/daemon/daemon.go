@@ -23,6 +23,7 @@ import (
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/cgroup"
+	"freehold.dev/freehold/internal/kernel/logtail"
 	"freehold.dev/freehold/internal/kernel/pki"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/rest"
@@ -78,6 +79,8 @@ func kinds() []store.Kind {
 type daemon struct {
 	cfg         Config
 	logger      *slog.Logger
+	logTail     *logtail.Tail
+	metrics     *prometheus.Registry
 	credentials *pki.Credentials
 	server      outbound.Origin    // zero unless the host has joined a region
 	keeper      *membership.Keeper // nil unless the host has joined a region
@@ -126,8 +129,8 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	if err := baseDirFormat.Check(cfg.BaseDir); err != nil {
 		return err
 	}
-	d := &daemon{cfg: cfg}
-	if d.logger, err = cfg.logger(); err != nil {
+	d := &daemon{cfg: cfg, logTail: logtail.New(cfg.Version), metrics: prometheus.NewRegistry()}
+	if d.logger, err = cfg.logger(d.logTail); err != nil {
 		return err
 	}
 	if err := d.loadMembership(ctx); err != nil {
@@ -168,6 +171,15 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 	}
 	defer func() { _ = coordination.Close() }()
 	d.managementPorts = []uint16{portOf(atlas), portOf(coordination), portOf(stream), uint16(cfg.MeshPort)}
+	var serveMetrics func(context.Context) error
+	if cfg.MetricsListen != "" {
+		var metrics net.Listener
+		if metrics, serveMetrics, err = d.listenForMetrics(ctx); err != nil {
+			return err
+		}
+		defer func() { _ = metrics.Close() }()
+		d.managementPorts = append(d.managementPorts, portOf(metrics))
+	}
 	if err := d.build(ctx, stream); err != nil {
 		return err
 	}
@@ -191,6 +203,9 @@ func Run(ctx context.Context, cfg Config, ready func(atlas, coordination net.Add
 		group.Go(func() error { return run(ctx) })
 	}
 	group.Go(func() error { return d.spare.Run(ctx, d.logger) })
+	if serveMetrics != nil {
+		group.Go(func() error { return serveMetrics(ctx) })
+	}
 	if d.keeper != nil {
 		group.Go(func() error { return d.keeper.Run(ctx, d.logger, d.host.Unattended) })
 	}
@@ -229,7 +244,7 @@ func requireRoot() error {
 // build creates the components without starting them.
 func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	cfg := d.cfg
-	registry := prometheus.NewRegistry()
+	registry := d.metrics
 	registry.MustRegister(collectors.NewGoCollector(), collectors.NewProcessCollector(collectors.ProcessCollectorOpts{}))
 	metrics, err := rest.NewMetrics(registry)
 	if err != nil {
@@ -396,6 +411,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	if err := errors.Join(d.host.LoadNames(ctx), d.host.ResumeBalancers(ctx)); err != nil {
 		return err
 	}
+	registry.MustRegister(d.host)
 	config := api.Config{Version: cfg.Version, AtlasName: cfg.AtlasName, Logger: d.logger, Metrics: metrics}
 	var credentials api.Credentials
 	if d.server.URL != nil {
@@ -404,7 +420,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	}
 	d.atlas = api.New(config, api.Dependencies{
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
-		Volumes: d.volumes, StorageKeys: d.shared, Failover: d.failover, Credentials: credentials,
+		Volumes: d.volumes, StorageKeys: d.shared, Failover: d.failover, Credentials: credentials, Log: d.logTail.Read,
 		Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
 		Restores: &restore.Manager{
 			Store: d.store, Disks: d.disks, Exclusive: d.exports.Exclusive, WhileFrozen: d.controller.WhileFrozen, Exporting: d.exports.ActivePresent,

@@ -310,6 +310,10 @@ func (s *Service) Unattended() time.Duration {
 // Report returns the host's status.
 func (s *Service) Report(ctx context.Context) (SyncResponse, error) {
 	s.reportedAt.Store(new(time.Now()))
+	return s.status(ctx)
+}
+
+func (s *Service) status(ctx context.Context) (SyncResponse, error) {
 	total, err := s.Meter.Total(ctx)
 	if err != nil {
 		return SyncResponse{}, fmt.Errorf("get host capacity: %w", err)
