@@ -107,18 +107,12 @@ func TestTenantOnVMs(t *testing.T) {
 		l.expect("Server Version: v1.34.3", "kubectl version")
 		app.untilWritten()
 	})
-	l.step("rotate the credentials", func(*testing.T) {
-		l.run("freehold create etcd-snapshot manual -t lab --wait") // The next step restores it.
-		l.rotate(status(controlPlane, "publicIPv4"), status(worker, "publicIPv4"))
-		serves()
-		app.untilWritten()
-	})
 	l.step("restore a snapshot", func(*testing.T) {
+		l.run("freehold create etcd-snapshot manual -t lab --wait")
 		app.runOn(controlPlane, "kubectl delete pod records-0") // The snapshot's attachment is now out of date.
 		app.untilWritten()
 		l.run("freehold restore tenant lab --snapshot manual --force --wait --timeout %s", waitTimeout)
 		l.expectRunning(status(controlPlane, "publicIPv4"), "freehold-csi")
-		l.expectOldCredentialsRefused(status(controlPlane, "publicIPv4"), status(worker, "publicIPv4"))
 		app.finish()
 	})
 	l.step("delete", func(*testing.T) {

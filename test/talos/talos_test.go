@@ -72,9 +72,13 @@ func TestTenantLifecycle(t *testing.T) {
 		l.until("kubectl -n kube-system rollout status daemonset kube-proxy --timeout 1m")
 		l.expect("upgrade", "freehold get etcd-snapshots -t lab")
 	})
-	l.step("restore a snapshot", func(*testing.T) {
+	l.step("rotate the credentials", func(*testing.T) {
 		l.run("kubectl create configmap before")
-		l.run("freehold create etcd-snapshot manual -t lab --wait")
+		l.run("freehold create etcd-snapshot manual -t lab --wait") // The next step restores it.
+		l.rotate(controlPlaneAddress, workerAddress)
+		l.untilPodRuns()
+	})
+	l.step("restore a snapshot", func(*testing.T) {
 		// Restore an uploaded copy, so that the server has to recognize its cluster in a real database.
 		l.run("freehold export etcd-snapshot manual -t lab > manual.snapshot")
 		l.run("freehold create etcd-snapshot uploaded -t lab --from-file manual.snapshot --wait")
@@ -86,6 +90,7 @@ func TestTenantLifecycle(t *testing.T) {
 		l.untilReady()
 		l.expect("^configmap/before$", "kubectl get configmap before after --ignore-not-found -o name")
 		l.untilPodRuns()
+		l.expectOldCredentialsRefused(controlPlaneAddress, workerAddress)
 	})
 	l.step("release and import", func(t *testing.T) {
 		before := l.bootID(controlPlaneAddress) + l.bootID(workerAddress)

@@ -183,6 +183,9 @@ images() {
 				add_iptables
 				add usr/bin "$debian"/usr/bin/{mount,umount}
 			fi
+			if [[ $name = kube-scheduler ]]; then
+				add usr/bin "$debian/usr/bin/busybox"
+			fi
 			image "$name" "v$version"
 		done
 	done

@@ -60,7 +60,13 @@ spec:
                 containers:
                   - name: scheduler
                     image: registry.k8s.io/kube-scheduler:v1.33.4
-                    command: [kube-scheduler, --kubeconfig=/secrets/kubeconfig, --leader-elect=false, --secure-port=0]
+                    command: [busybox, sh, -c]
+                    args: # Like Talos's own pod, it restarts when its credentials change.
+                      - |
+                        trap exit TERM
+                        busybox cp /secrets/kubeconfig /kubeconfig
+                        kube-scheduler --kubeconfig=/kubeconfig --leader-elect=false --secure-port=0 &
+                        while kill -0 $! && busybox cmp /secrets/kubeconfig /kubeconfig; do busybox sleep 3; done
                     volumeMounts: [{name: secrets, mountPath: /secrets}]
                     resources: {requests: {cpu: 100m}}
 ---
