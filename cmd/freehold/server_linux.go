@@ -198,7 +198,7 @@ func addServerFlags(f *pflag.FlagSet, logLevel string) {
 	f.Duration("machine-timeout", 20*time.Minute, "time a machine may take to install Talos, upgrade or reboot; keep it below --apply-deadline")
 	f.Duration("change-settle", 0, "time an updated machine must stay healthy before the next is updated "+
 		"(default: 5s; 30s for Kubernetes control plane changes; 1m for kubelet and network settings; 1s for simulated machines)")
-	f.Duration("max-kubeconfig-ttl", 0, "maximum lifetime of issued kubeconfigs and talosconfigs, which cannot be revoked (default: 8784h, one year)")
+	f.Duration("max-kubeconfig-ttl", 0, "maximum lifetime of issued kubeconfigs and talosconfigs, which only a rotation revokes (default: 8784h, one year)")
 	f.String("nats-listen", "127.0.0.1:4222", `listen address of the embedded NATS server for change events, or "off"`)
 	f.String("nats-url", "", "publish change events to this NATS cluster instead of the embedded server")
 	settings.PathFlag(f, "nats-creds", "credentials file for --nats-url")
