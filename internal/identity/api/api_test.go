@@ -5,6 +5,7 @@ import (
 	"fmt"
 	"io"
 	"log/slog"
+	"maps"
 	"net/http"
 	"strings"
 	"testing"
@@ -206,6 +207,33 @@ func TestCookiesNeedTheSameOriginToWrite(t *testing.T) {
 		t.Errorf("logout: %d %v", r.StatusCode, r.Cookies())
 	}
 	f.want(401, call{method: "GET", path: "/api/v1/users", header: map[string]string{"Cookie": cookie}})
+}
+
+func TestHTTPSRefusesItsHTTPOrigin(t *testing.T) {
+	f := newFixture(t)
+	cookie := api.CookieName + "=" + f.login("admin")
+	for way, via := range map[string]call{
+		"direct":             {tls: true},
+		"proxy":              {header: map[string]string{"X-Forwarded-Proto": "https"}},
+		"chain of proxies":   {header: map[string]string{"X-Forwarded-Proto": "HTTPS, http"}},
+		"proxy of WebSocket": {header: map[string]string{"X-Forwarded-Proto": "wss"}},
+	} {
+		for accepted, c := range map[int]call{
+			200: {method: "GET", path: "/api/v1/users", header: map[string]string{"Cookie": cookie, "Upgrade": "websocket"}},
+			404: {method: "DELETE", path: "/api/v1/users/nobody", header: map[string]string{"Cookie": cookie}},
+			401: {method: "POST", path: "/api/v1/auth/login", body: `{"username":"` + way[:3] + `","password":"wrong"}`, header: map[string]string{}},
+		} {
+			c.tls = via.tls
+			maps.Copy(c.header, via.header)
+			for origin, want := range map[string]int{"https://example.com": accepted, "http://example.com": 403, "HTTP://example.com": 403} {
+				c.header["Origin"] = origin
+				if r := f.do(c); r.StatusCode != want {
+					t.Errorf("%s: %s %s from %s: status %d, want %d", way, c.method, c.path, origin, r.StatusCode, want)
+				}
+			}
+		}
+	}
+	f.want(404, call{method: "DELETE", path: "/api/v1/users/nobody", header: map[string]string{"Cookie": cookie, "Origin": "http://example.com"}})
 }
 
 func TestUsers(t *testing.T) {

@@ -69,10 +69,30 @@ func (a *API) checkSameOrigin(r *http.Request) error {
 		return nil
 	}
 	originUnknown := r.Header.Get("Sec-Fetch-Site") == "" && r.Header.Get("Origin") == ""
-	if originUnknown || a.origins.Check(r) != nil {
+	if originUnknown || a.isCrossOrigin(r) {
 		return rest.Forbidden("cookie-authenticated writes must come from the same origin; API clients should send Authorization: Bearer TOKEN")
 	}
 	return nil
+}
+
+// isCrossOrigin reports whether the headers of a write show that a page of another origin has sent it.
+//
+// Without Sec-Fetch-Site, the standard library compares only the host and port of Origin, because it cannot know
+// the request's scheme. Anyone on the network can forge the http:// page of an HTTPS server, so that is refused here.
+func (a *API) isCrossOrigin(r *http.Request) bool {
+	origin := r.Header.Get("Origin")
+	onlyOrigin := origin != "" && r.Header.Get("Sec-Fetch-Site") == ""
+	if onlyOrigin && !strings.HasPrefix(origin, "https://") && usesHTTPS(r) {
+		return true
+	}
+	return a.origins.Check(r) != nil
+}
+
+// usesHTTPS is like [rest.IsHTTPS], but also believes a proxy that is not listed as trusted. That is safe where
+// HTTPS only leads to a refusal.
+func usesHTTPS(r *http.Request) bool {
+	claimed := strings.ToLower(strings.Join(r.Header.Values("X-Forwarded-Proto"), ","))
+	return rest.IsHTTPS(r) || strings.Contains(claimed, "https") || strings.Contains(claimed, "wss")
 }
 
 const maxCredentialsBody = 16 << 10
@@ -109,7 +129,7 @@ func (a *API) changePassword(ctx context.Context, in *struct{ Body identityv1.Pa
 
 func (a *API) login(ctx context.Context, in *loginInput) (*loginOutput, error) {
 	r := rest.Request(ctx)
-	if err := a.origins.Check(r); err != nil {
+	if a.isCrossOrigin(r) {
 		return nil, rest.Forbidden("cross-origin login is not allowed")
 	}
 	login, err := a.service.Login(ctx, in.Body.Username, in.Body.Password, rest.ClientAddr(r))

@@ -73,7 +73,7 @@ func (s *sso) checkRequest(r *http.Request) error {
 	if s.provider == nil {
 		return rest.NotFound("single sign-on is not configured on this server")
 	}
-	if err := s.origins.Check(r); err != nil {
+	if s.isCrossOrigin(r) {
 		return rest.Forbidden("cross-origin login is not allowed")
 	}
 	if wait := s.requests.Take(ratelimit.ClientPrefix(rest.ClientAddr(r))); wait > 0 {
