@@ -4,6 +4,7 @@ import (
 	"errors"
 	"fmt"
 	"net/url"
+	"os"
 	"strings"
 	"syscall"
 
@@ -66,7 +67,12 @@ func connect(path string, cacheKiB int, exclusive bool) (*conn, error) {
 	// The lock file excludes other writers, so the database is busy only during recovery or a
 	// checkpoint.
 	c.SetBlockOnBusy()
-	err = wrapped.script(fmt.Sprintf(`
+	// Switching to a write-ahead log writes the header, which fixes the layout of a new file.
+	layout := ""
+	if info, err := os.Stat(path); err == nil && info.Size() == 0 {
+		layout = autoVacuumSQL + ";"
+	}
+	err = wrapped.script(layout + fmt.Sprintf(`
 		PRAGMA journal_mode = WAL;
 		PRAGMA synchronous = FULL;
 		PRAGMA wal_autocheckpoint = %d;

@@ -11,11 +11,13 @@ import (
 	"path/filepath"
 	"sync"
 	"testing"
+	"time"
 
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/kernel/store/sqlite"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 // smallDisk mounts a file system of a few MiB.
@@ -79,6 +81,43 @@ func TestFullDisk(t *testing.T) {
 	}
 	d.store = s
 	d.check(t)
+}
+
+func TestShrinkOnAFullDisk(t *testing.T) {
+	dir := smallDisk(t, "48m")
+	bubble.Test(t, func(t *testing.T) {
+		path := filepath.Join(dir, "store.db")
+		s, err := sqlite.Open(t.Context(), path, sqlite.Options{Kinds: tenants, Reserve: true})
+		if err != nil {
+			t.Fatal(err)
+		}
+		defer s.Close()
+		update := func(f func(store.Tx) error) {
+			t.Helper()
+			if err := s.Update(t.Context(), f); err != nil {
+				t.Fatal(err)
+			}
+		}
+		// The last blob has to move to the front.
+		for i := range 16 {
+			update(func(tx store.Tx) error { return tx.PutBlob(fmt.Sprint(i), make([]byte, 1<<20)) })
+		}
+		if err := os.WriteFile(filepath.Join(dir, "ballast"), make([]byte, 48<<20), 0o600); !errors.Is(err, unix.ENOSPC) {
+			t.Fatalf("filling the disk: %v", err)
+		}
+		for i := range 15 {
+			update(func(tx store.Tx) error { return tx.DeleteBlob(fmt.Sprint(i)) })
+		}
+		<-time.After(time.Minute)
+		file, errFile := os.Stat(path)
+		reserve, errReserve := os.Stat(path + ".reserve")
+		if err := errors.Join(errFile, errReserve, s.Check(t.Context())); err != nil {
+			t.Fatal(err)
+		}
+		if file.Size() > 4<<20 || reserve.Size() != 3<<20 {
+			t.Errorf("the database has %d bytes and the reserve %d; want at most 4 MiB, and 3 MiB", file.Size(), reserve.Size())
+		}
+	})
 }
 
 // disk is a store on a small disk. It records which writes were acknowledged.

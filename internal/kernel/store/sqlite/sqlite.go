@@ -68,7 +68,10 @@ type database struct {
 	*sqlstore.Store
 	logger *slog.Logger
 	lock   *os.File
-	// head and wal belong to the writer.
+	// writing is held by whoever uses the first connection, head, wal or reserve; see asWriter.
+	writing chan struct{}
+	// written has a value if there was a write since shrinkLoop last woke.
+	written chan struct{}
 	head    sqlstore.Head
 	wal     wal
 	readers chan *conn
@@ -141,11 +144,12 @@ func Open(ctx context.Context, path string, options Options) (store.Store, error
 	db.refillIfDue()
 	db.ctx, db.stop = context.WithCancel(context.Background())
 	db.Start(db.head.Revision)
+	db.background.Go(db.shrinkLoop)
 	return db, nil
 }
 
 func newDatabase(o Options) (db *database, err error) {
-	db = &database{logger: o.Logger}
+	db = &database{logger: o.Logger, writing: make(chan struct{}, 1), written: make(chan struct{}, 1)}
 	db.Store, err = sqlstore.New(db, sqlstore.Options{
 		Kinds: o.Kinds, Logger: o.Logger, Keep: o.Keep, KeepEntries: o.KeepEntries, CompactEvery: o.CompactEvery, RecentBytes: o.RecentBytes,
 	})
@@ -340,7 +344,15 @@ func (db *database) Read(ctx context.Context, f func(sqlstore.Conn, sqlstore.Pos
 
 // Write implements [sqlstore.Backend].
 func (db *database) Write(f func(sqlstore.WriteConn, *sqlstore.Head) error) error {
-	c, head := db.conns[0], db.head
+	select {
+	case db.written <- struct{}{}:
+	default:
+	}
+	return db.asWriter(func(c *conn) error { return db.write(c, f) })
+}
+
+func (db *database) write(c *conn, f func(sqlstore.WriteConn, *sqlstore.Head) error) error {
+	head := db.head
 	err := db.checkFiles()
 	if err == nil {
 		err = db.transactWithReserve(func() error {
@@ -364,12 +376,14 @@ func (db *database) Write(f func(sqlstore.WriteConn, *sqlstore.Head) error) erro
 func (db *database) Observe(err error) error { return db.damage.observe(err) }
 
 // Maintain implements [sqlstore.Backend].
-func (db *database) Maintain() error {
+func (db *database) Maintain() error { return db.asWriter(db.maintain) }
+
+func (db *database) maintain(c *conn) error {
 	if err := db.leaveExclusive(); err != nil {
 		return err
 	}
 	db.refillIfDue()
-	if err := db.wal.truncateIfLarge(db.conns[0]); err != nil {
+	if err := db.wal.truncateIfLarge(c); err != nil {
 		db.logger.Warn("write-ahead log truncation failed; will retry", "error", err)
 	}
 	return nil
