@@ -513,6 +513,30 @@ func TestJanitorDeletesExpiredOperations(t *testing.T) {
 	}
 }
 
+func TestJanitorDeletesUnusedConfigs(t *testing.T) {
+	p := newFixture(t)
+	p.update(func(tx store.Tx) error {
+		for i := range 1001 { // more than one batch
+			if _, _, err := p.Janitor.Ledger.PublishConfig(tx, hubv1.EngineProcess, fmt.Sprint("command: job-", i), "", "ann"); err != nil {
+				return err
+			}
+		}
+		return nil
+	})
+	for _, kept := range []bool{true, true, false} {
+		reconciled(t, p.Janitor, "retention")
+		p.update(func(tx store.Tx) error {
+			unused, errBlobs := tx.Blobs("hub/unused-configs/")
+			_, configs, errConfigs := hub.Configs.List(tx, store.Query{Limit: 1})
+			if (configs > 0) != kept || len(unused) != configs {
+				t.Errorf("%d config versions, %d of them marked; want them kept: %t", configs, len(unused), kept)
+			}
+			return errors.Join(errBlobs, errConfigs)
+		})
+		p.clock.Advance(16 * 24 * time.Hour)
+	}
+}
+
 func (p *fixture) operations() int {
 	p.t.Helper()
 	n := 0

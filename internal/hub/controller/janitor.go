@@ -18,9 +18,11 @@ const (
 	janitorInterval = 10 * time.Minute
 	// trimBatch limits deletions per transaction, so that other writers are not delayed.
 	trimBatch = 200
+	// configBatch is larger, because each transaction has to read all streams.
+	configBatch = 1000
 )
 
-// Janitor deletes expired operations, idempotency records and audit entries.
+// Janitor deletes expired operations, config versions, idempotency records and audit entries.
 type Janitor struct{ Config }
 
 // Controller returns the controller definition. Once woken, the janitor requeues itself.
@@ -33,6 +35,7 @@ func (c *Janitor) Reconcile(ctx context.Context, _ string) (reconcile.Result, er
 	now := c.Now()
 	err := errors.Join(
 		c.trimOperations(ctx),
+		c.sweepConfigs(ctx),
 		idempotency.Trim(ctx, c.Store, now),
 		audit.Trim(ctx, c.Store, now),
 	)
@@ -60,4 +63,22 @@ func (c *Janitor) trimOperations(ctx context.Context) error {
 		}
 		c.Logger.DebugContext(ctx, "deleted expired operations", slog.Int("operations", n))
 	}
+}
+
+func (c *Janitor) sweepConfigs(ctx context.Context) error {
+	// Look first, because there is rarely anything to do, and a transaction delays other writers.
+	pending := 0
+	err := c.Store.View(ctx, func(r store.Reader) error {
+		sweep, err := c.Ledger.PlanConfigSweep(r, 1)
+		pending = sweep.Len()
+		return err
+	})
+	for more := pending > 0; more && err == nil; {
+		err = c.Store.Update(ctx, func(tx store.Tx) error {
+			n, err := c.Ledger.SweepConfigs(tx, configBatch)
+			more = n == configBatch
+			return err
+		})
+	}
+	return err
 }

@@ -28,7 +28,7 @@ func (l *Ledger) PublishConfig(tx store.Tx, engine hubv1.Engine, content, descri
 	switch version, err := tx.Claimed(claimConfig, configKey(engine, digest)); {
 	case err == nil:
 		c, err = hub.Configs.Get(tx, version)
-		return c, false, err
+		return c, false, errors.Join(err, restartRetention(tx, version))
 	case !errors.Is(err, store.ErrNotFound):
 		return nil, false, err
 	}

@@ -16,25 +16,34 @@ const (
 	sequenceConfig = "hub/sequence/config"
 )
 
-// nextSequence increments a counter and returns its new value, starting at 1.
-func nextSequence(tx store.Tx, sequence string) (int64, error) {
-	stored, err := tx.Blob(sequence)
-	if err != nil && !errors.Is(err, store.ErrNotFound) {
+// lastInSequence returns the value of a counter, which is 0 at first.
+func lastInSequence(r store.Reader, sequence string) (int64, error) {
+	stored, err := r.Blob(sequence)
+	if errors.Is(err, store.ErrNotFound) {
+		return 0, nil
+	}
+	if err != nil {
 		return 0, fmt.Errorf("read sequence %s: %w", sequence, err)
 	}
-	var last int64
-	if err == nil {
-		if last, err = strconv.ParseInt(string(stored), 10, 64); err != nil {
-			return 0, fmt.Errorf("sequence %s: %w", sequence, err)
-		}
+	last, err := strconv.ParseInt(string(stored), 10, 64)
+	if err != nil {
+		return 0, fmt.Errorf("sequence %s: %w", sequence, err)
 	}
-	last++
-	return last, tx.PutBlob(sequence, strconv.AppendInt(nil, last, 10))
+	return last, nil
+}
+
+// nextSequence increments a counter and returns its new value, starting at 1.
+func nextSequence(tx store.Tx, sequence string) (int64, error) {
+	last, err := lastInSequence(tx, sequence)
+	if err != nil {
+		return 0, err
+	}
+	return last + 1, tx.PutBlob(sequence, strconv.AppendInt(nil, last+1, 10))
 }
 
 // MarkRestored advances the counters of a restored database beyond the config versions and intent IDs that
 // were issued after its backup. They continue from the time in milliseconds, because a fixed step would
-// repeat if the same backup were restored again.
+// repeat if the same backup were restored again. It also restarts the retention of unused config versions.
 func MarkRestored(tx store.Tx, now time.Time) error {
 	const minStep = 1_000_000 // in case the clock is behind
 	for _, sequence := range []string{sequenceConfig, sequenceIntent} {
@@ -46,7 +55,7 @@ func MarkRestored(tx store.Tx, now time.Time) error {
 			return fmt.Errorf("advance sequence %s: %w", sequence, err)
 		}
 	}
-	return nil
+	return restartAllRetention(tx)
 }
 
 func intentID(generation, sequence int64) string {
