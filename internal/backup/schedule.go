@@ -20,9 +20,11 @@ const (
 	MinInterval = time.Minute
 	// attemptTimeout limits one backup, including its upload.
 	attemptTimeout = time.Hour
-	blobDir        = "backups"
 	timeLayout     = "20060102T150405Z"
 )
+
+// BlobDir is the directory of the blob store that has the scheduled backups.
+const BlobDir = "backups"
 
 // ScheduleConfig configures a [Schedule].
 type ScheduleConfig struct {
@@ -97,7 +99,7 @@ func (s *Schedule) Run(ctx context.Context) error {
 func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) {
 	ctx, cancel := context.WithTimeout(ctx, attemptTimeout)
 	defer cancel()
-	all, err := s.config.Blobs.List(ctx, blobDir)
+	all, err := s.config.Blobs.List(ctx, BlobDir)
 	if err != nil {
 		return newest, fmt.Errorf("list backups: %w", err)
 	}
@@ -134,7 +136,7 @@ func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) 
 
 // key returns the blob key of the backup that started at a time in UTC.
 func (s *Schedule) key(started time.Time) string {
-	return fmt.Sprintf("%s/%s-%s.backup", blobDir, started.Format(timeLayout), s.config.Installation)
+	return fmt.Sprintf("%s/%s-%s.backup", BlobDir, started.Format(timeLayout), s.config.Installation)
 }
 
 func (s *Schedule) upload(ctx context.Context, key, file string) error {

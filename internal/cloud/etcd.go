@@ -47,8 +47,11 @@ func TimestampedName(r store.Reader, kind store.Kind, tenant, prefix string, now
 	}
 }
 
+// SnapshotRoot is the directory of the blob store that contains each [SnapshotDir].
+const SnapshotRoot = "etcd"
+
 // SnapshotDir returns the directory of a tenant's snapshots in the blob store.
-func SnapshotDir(t *Tenant) string { return "etcd/" + t.UID }
+func SnapshotDir(t *Tenant) string { return SnapshotRoot + "/" + t.UID }
 
 // OwnsSnapshot reports whether s belongs to t rather than to an earlier tenant of the same name.
 func OwnsSnapshot(t *Tenant, s *EtcdSnapshot) bool { return path.Dir(s.Status.Key) == SnapshotDir(t) }

@@ -164,7 +164,7 @@ func (s *Server) managePools(ctx context.Context) (*pools.Controller, error) {
 	return controller, errors.Join(controller.Add(s.controllers), fencer.Add(s.controllers))
 }
 
-// storeImages adds the controllers of images.
+// storeImages adds the controllers of images, and that of interrupted uploads.
 func (s *Server) storeImages() error {
 	blobs, err := s.config.blobs()
 	if err != nil {
@@ -174,7 +174,7 @@ func (s *Server) storeImages() error {
 		Store: audited(s.Store), Blobs: imageBlobs{blobs, s.backupRoom}, Mirror: s.config.ImageMirror,
 		SigningKey: s.rootKey.Key("freehold atlas url signing key"), Connect: s.atlas.connect,
 	})
-	return s.atlas.images.Add(s.controllers)
+	return errors.Join(s.atlas.images.Add(s.controllers), s.collectLeftovers(blobs))
 }
 
 // restoreVMs adds the controllers of snapshots and restores.

@@ -49,7 +49,7 @@ func TestInvalidS3Settings(t *testing.T) {
 func TestSnapshotsAreReadFromS3(t *testing.T) {
 	requests := make(chan string, 100)
 	s3 := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-		if !strings.Contains(r.URL.RawQuery, "vm-backups") { // the server looks for those when it starts
+		if !r.URL.Query().Has("prefix") { // the server lists VM backups and interrupted uploads when it starts
 			requests <- r.URL.Path + " " + r.Header.Get("Authorization")
 		}
 		w.WriteHeader(http.StatusForbidden)

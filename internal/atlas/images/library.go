@@ -47,7 +47,10 @@ const allBlobs = "*"
 
 func fileKey(digest string) string { return "images/" + digest }
 
-func incomingKey(name string) string { return "images/incoming/" + name }
+// IncomingDir is the directory of the blob store that has files until their digest is known.
+const IncomingDir = "images/incoming"
+
+func incomingKey(name string) string { return IncomingDir + "/" + name }
 
 // tryLock locks id. If id is already locked, unlock is nil, and released is closed when the current
 // holder unlocks it.
