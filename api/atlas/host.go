@@ -36,6 +36,8 @@ type HostStatus struct {
 	Credentials HostCredentials `json:"credentials,omitzero" doc:"The CAs that the host uses, and the outcome of its last renewal."`
 
 	Features HostFeatures `json:"features,omitzero" doc:"The optional hardware that the host can give to VMs."`
+
+	Listeners Listeners `json:"listeners,omitzero" doc:"Where metald can be reached. All hosts close this to their guests."`
 }
 
 // ConditionDrained is present while spec.drain is set. It is True once the host has no VMs or volumes, and
@@ -62,6 +64,12 @@ type Registration struct {
 	MeshPublicKey    string     `json:"meshPublicKey" doc:"The host's WireGuard key, in base64."`
 	Architecture     string     `json:"architecture" enum:"amd64,arm64" doc:"The host's CPU architecture."`
 	ServerURL        string     `json:"serverURL" doc:"The URL at which the host and its VMs reach the server."`
+}
+
+// Listeners describes where a host has last reported that metald can be reached.
+type Listeners struct {
+	Addresses []netip.Addr `json:"addresses,omitempty" doc:"Up to 256 of the host's addresses, on all interfaces."`
+	Ports     []uint16     `json:"ports,omitempty" doc:"The ports that metald listens on."`
 }
 
 // HostCertificate identifies a host's certificate.

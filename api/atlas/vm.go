@@ -34,6 +34,8 @@ type VirtualMachineSpec struct {
 	Failover       bool               `json:"failover,omitempty" doc:"Start the VM on another host if its own is lost. Requires the boot disk and all volumes to be in shared storage pools."`
 	StreamNode     bool               `json:"streamNode,omitempty" doc:"Install the agent with cloud-init and enroll the VM as a Hub node with the VM's name and labels. Cannot be changed."`
 
+	ManagementAccess bool `json:"managementAccess,omitempty" doc:"Let the guest connect to metald on the hosts, and to Talos machines in maintenance mode. That is enough to take over such a machine."`
+
 	Hardware Hardware `json:"hardware,omitzero" doc:"Firmware, device models and boot order. A change takes effect at the next start."`
 	CDROMs   []CDROM  `json:"cdroms,omitempty" doc:"Up to two CD drives. A VM that is created with a disc and no image gets a blank disk. Changing a disc needs no restart; adding or removing a drive does."`
 	NICs     []NIC    `json:"nics,omitempty" doc:"Up to 8 interfaces on bridged networks. A change takes effect at the next start."`

@@ -20,6 +20,8 @@ type Sync struct {
 	NameZones []NameZone `json:"name_zones,omitempty" required:"false" doc:"The names that the host's VMs can resolve."`
 
 	LoadBalancers []LoadBalancer `json:"load_balancers,omitempty" required:"false" doc:"The load balancers that the host runs."`
+
+	ManagementEndpoints []ManagementEndpoints `json:"management_endpoints,omitempty" required:"false" doc:"The endpoints that the host closes to its guests."`
 }
 
 // Region is the part of the last [Sync] that a caller cannot know if its own records are out of date.
@@ -62,6 +64,8 @@ type HostReport struct {
 	Features HostFeatures `json:"features,omitzero" required:"false" doc:"The optional hardware that the host can give to VMs."`
 
 	LoadBalancers []LoadBalancerReport `json:"load_balancers,omitempty" doc:"The state of each load balancer on the host."`
+
+	Listeners Listeners `json:"listeners,omitzero" required:"false" doc:"Where the host can be reached, so that other hosts can close that to their guests."`
 
 	Credentials *HostCredentials `json:"credentials,omitempty" doc:"The host's certificate and CAs. Absent unless it has joined a server."`
 }

@@ -28,9 +28,11 @@ type NetworkSpec struct {
 	Firewall    Firewall   `json:"firewall" required:"false" doc:"The traffic that the host allows to and from the VM."`
 	ReachServer bool       `json:"reach_server,omitempty" required:"false" doc:"Let the guest connect to the server that this host has joined, even if that runs on this host. The firewall still applies."`
 	Failover    bool       `json:"failover,omitempty" required:"false" doc:"Disconnect the guest once the host reaches neither its caller nor the VM's shared storage pool, because another host may then take the VM over."`
+
+	ManagementAccess bool `json:"management_access,omitempty" required:"false" doc:"Let the guest connect to the management endpoints, and to metald on this host. The firewall still applies."`
 }
 
-// NetworkReplacement is the request that replaces a [NetworkSpec]. Every field but ReachServer and Failover is required.
+// NetworkReplacement is the request that replaces a [NetworkSpec]. Every field but ReachServer, Failover and ManagementAccess is required.
 type NetworkReplacement struct {
 	Egress      Egress     `json:"egress" required:"true" enum:"uplink,mesh,none" doc:"Where the guest may connect: uplink allows outside networks and the mesh, mesh only other VMs in the region, and none nothing."`
 	PublicIPv4  netip.Addr `json:"public_ipv4" required:"true" doc:"The address at which the VM is reachable on the host's uplink network. Empty means none."`
@@ -41,6 +43,8 @@ type NetworkReplacement struct {
 	Firewall    Firewall   `json:"firewall" required:"true" doc:"The traffic that the host allows to and from the VM."`
 	ReachServer bool       `json:"reach_server,omitempty" required:"false" doc:"Let the guest connect to the server that this host has joined, even if that runs on this host. The firewall still applies."`
 	Failover    bool       `json:"failover,omitempty" required:"false" doc:"Disconnect the guest once the host reaches neither its caller nor the VM's shared storage pool, because another host may then take the VM over."`
+
+	ManagementAccess bool `json:"management_access,omitempty" required:"false" doc:"Let the guest connect to the management endpoints, and to metald on this host. The firewall still applies."`
 }
 
 // Firewall is an allowlist. When enabled, it drops all traffic except replies and what a rule allows.

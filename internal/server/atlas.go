@@ -7,6 +7,7 @@ import (
 	"net"
 	"net/netip"
 
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/atlas/addresses"
@@ -192,6 +193,9 @@ func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller, 
 		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: machines.Observe, ObserveVolumes: disks.Observe,
 		CA: s.atlas.ca, Version: s.config.Version,
 		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.PermanentKey("freehold atlas roster key"), Balancers: balancers,
+		Endpoints: func(ctx context.Context, publish func([]metalv1.ManagementEndpoints)) error {
+			return followTalosEndpoints(ctx, s.Store, s.Logger, s.atlas.mesh, publish)
+		},
 	})
 }
 

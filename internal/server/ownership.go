@@ -52,7 +52,7 @@ func ownedVMs(d *vmDefinition) *vmDefinition {
 	tenantVMs().extend(d)
 	setDefaults, validate, beforeDelete, cascade := d.Default, d.Validate, d.BeforeDelete, d.Cascade
 	d.Default = func(ctx context.Context, c *resource.Change[atlasv1.VirtualMachineSpec, atlasv1.VirtualMachineStatus]) error {
-		if err := cmp.Or(checkRunVolumes(ctx, c.Old, c.New), checkRunNICs(ctx, c.Old, c.New)); err != nil {
+		if err := cmp.Or(checkRunVolumes(ctx, c.Old, c.New), checkRunNICs(ctx, c.Old, c.New), checkRunManagementAccess(ctx, c.Old, c.New)); err != nil {
 			return err
 		}
 		if c.Old == nil {
@@ -107,6 +107,16 @@ func checkRunNICs(ctx context.Context, old, vm *atlas.VM) error {
 		return nil
 	}
 	return rest.Forbidden("spec.nics: an apply cannot use a bridged network")
+}
+
+// checkRunManagementAccess forbids a tenant's run to open the management endpoints to a VM. It may keep what an
+// operator has granted. old is nil for a new VM.
+func checkRunManagementAccess(ctx context.Context, old, vm *atlas.VM) error {
+	granted := old != nil && old.Spec.ManagementAccess
+	if ctx.Value(runRequest{}) == nil || !vm.Spec.ManagementAccess || granted {
+		return nil
+	}
+	return rest.Forbidden("spec.managementAccess: an apply cannot grant it")
 }
 
 // checkMachineAddress refuses to take the address or the interface from a VM that an operator has registered

@@ -42,6 +42,8 @@ func TestRunsReachOnlyTheirOwnObjects(t *testing.T) {
 		{"PATCH", "virtual-machines/mine", `{"metadata":{"labels":null},"spec":{"volumes":[{"name":"data"}]}}`, 403},
 		{"POST", "virtual-machines", strings.Replace(own, "{}", `{"nics":[{"network":"lan"}]}`, 1), 403},
 		{"PATCH", "virtual-machines/mine", `{"spec":{"nics":[{"network":"lan"}]}}`, 403},
+		{"POST", "virtual-machines", strings.Replace(own, "{}", `{"managementAccess":true}`, 1), 403},
+		{"PATCH", "virtual-machines/mine", `{"spec":{"managementAccess":true}}`, 403},
 		{"GET", "networks", "", 403},
 		{"POST", "volumes", own, 403},
 		{"GET", "volumes/data", "", 403},

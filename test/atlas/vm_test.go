@@ -49,6 +49,8 @@ func TestVirtualMachines(t *testing.T) {
 		s.freehold("delete vm other")
 	})
 
+	s.run("management endpoints are closed to guests", sandbox.closeManagementEndpoints)
+
 	// Until it restarts, b lacks its mesh address, like a guest that uses only DHCP.
 	s.must(s.command("freehold", "ssh", "b", "busybox ip address del "+s.vm("b").MeshIPv4.String()+"/32 dev eth0").Run())
 

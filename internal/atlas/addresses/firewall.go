@@ -33,7 +33,7 @@ func NetworkSpec(vm *atlas.VM, mesh netip.Prefix) metalv1.NetworkSpec {
 	spec := metalv1.NetworkSpec{
 		Egress: cmp.Or(metalv1.Egress(n.Egress), metalv1.EgressUplink), MeshIPv4: vm.Status.MeshIPv4,
 		PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps, ReachServer: vm.Spec.StreamNode, Failover: vm.Spec.Failover,
-		Firewall: firewall(n.Firewall, mesh, atlas.NetworkOf(vm.Status.MeshIPv4)),
+		Firewall: firewall(n.Firewall, mesh, atlas.NetworkOf(vm.Status.MeshIPv4)), ManagementAccess: vm.Spec.ManagementAccess,
 	}
 	if !atlas.IsRouted(vm) {
 		spec.Egress = metalv1.EgressNone

@@ -49,6 +49,7 @@ type Host struct {
 	migrationFault      *metalv1.Fault
 	faults              []metalv1.Fault
 	silentPeers         []string
+	listeners           metalv1.Listeners
 	balancers           []metalv1.LoadBalancer
 	unhealthy           []netip.Addr
 	recoveryFault       *metalv1.Fault
@@ -420,6 +421,12 @@ func (h *Host) SetSilentPeers(names ...string) {
 	h.silentPeers = names
 }
 
+// SetListeners sets the addresses and ports that the host reports.
+func (h *Host) SetListeners(l metalv1.Listeners) {
+	defer h.lock()()
+	h.listeners = l
+}
+
 func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 	unlock := h.lock()
 	versions := map[string]string{"metald": cmp.Or(h.version, "test"), metalv1.RecordFormatKey: strconv.Itoa(h.recordFormat)}
@@ -432,6 +439,7 @@ func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 		SilentPeers:     h.silentPeers,
 		Features:        h.reportedFeatures(),
 		LoadBalancers:   h.balancerReports(),
+		Listeners:       h.listeners,
 	}
 	for _, id := range slices.Sorted(maps.Keys(h.vms)) {
 		m := h.vms[id]

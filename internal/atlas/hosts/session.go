@@ -240,6 +240,7 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 	if sync.Record, err = x.table.rosterFor(x.name, h).encode(x.config.RosterKey); err != nil {
 		return nil, err
 	}
+	sync.ManagementEndpoints = x.table.managementEndpoints(sync.WireGuardPeers)
 	x.removed = h.wasRemoved(x.name)
 	if !x.removed {
 		sync.TrustedKeys = []metalv1.TrustedKey{x.config.TrustedKey}
@@ -257,6 +258,9 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 	}
 	for _, zone := range sync.NameZones {
 		x.cost += len(zone.Names)
+	}
+	for _, e := range sync.ManagementEndpoints {
+		x.cost += len(e.Addresses)
 	}
 	report, err := client.Sync(ctx, sync)
 	if metal.ErrorCode(err) == metalv1.CodeUnavailable {
@@ -308,6 +312,7 @@ func (x *session) sendRemoval(ctx context.Context) error {
 	if err != nil {
 		return err
 	}
-	_, err = client.Sync(ctx, metalv1.Sync{Record: record})
+	// The host may still run guests.
+	_, err = client.Sync(ctx, metalv1.Sync{Record: record, ManagementEndpoints: x.table.managementEndpoints(nil)})
 	return err
 }

@@ -56,6 +56,7 @@ func reported(report *metalv1.HostReport, mesh *meta.Condition) func(*atlasv1.Ho
 		s.Capacity.VirtualMachines = total.VirtualMachineCount
 		s.Capacity.DiskMiB = steadyDisk(s.Capacity.DiskMiB, total.StorageMiB)
 		s.Features = featuresOf(report.Features)
+		s.Listeners = listenersOf(report.Listeners)
 		s.Versions = maps.Clone(report.Host.Versions)
 		delete(s.Versions, meshKeyVersion)
 		recordBlockedMerges(s, report.BlockedMerges)

@@ -26,7 +26,7 @@ const (
 	stagger = 10 * time.Millisecond
 )
 
-// Config configures a [Syncer]. All fields but CA, Observe, ObserveVolumes and Balancers are required.
+// Config configures a [Syncer]. All fields but CA, Observe, ObserveVolumes, Balancers and Endpoints are required.
 type Config struct {
 	Store   store.Store
 	Connect atlas.Connect
@@ -47,9 +47,11 @@ type Config struct {
 	// ObserveVolumes is like Observe, for the host's volumes.
 	ObserveVolumes func(host string, volumes []metalv1.Volume)
 	Balancers      Balancers
+	// Endpoints adds to the management endpoints that hosts close to their guests.
+	Endpoints EndpointSource
 }
 
-// Syncer sends each host its mesh peers, the names of VMs and the trusted key, and records its status.
+// Syncer sends each host its mesh peers, the names of VMs, the management endpoints and the trusted key, and records its status.
 //
 // Each host has a goroutine instead of a key in a work queue, so that no number of unresponsive hosts
 // can delay the others.
@@ -81,7 +83,7 @@ func (s *Syncer) Run(ctx context.Context) error {
 	follow := func(kind store.Kind, handle func(store.Batch)) error {
 		return reconcile.Follow(ctx, s.config.Store, store.Query{Kind: kind.Name}, s.config.Logger, handle)
 	}
-	// No host is synced before all three kinds are loaded, because a partial list would remove routes.
+	// No host is synced before everything else is loaded, because a partial list would remove routes or open endpoints.
 	followHosts := sync.OnceFunc(func() {
 		start(func() error {
 			return follow(atlas.Hosts.Kind, func(b store.Batch) {
@@ -103,12 +105,24 @@ func (s *Syncer) Run(ctx context.Context) error {
 			})
 		})
 	})
-	start(func() error {
-		return follow(atlas.VMs.Kind, func(b store.Batch) {
-			s.applyVMs(b)
-			followBalancers()
+	followVMs := sync.OnceFunc(func() {
+		start(func() error {
+			return follow(atlas.VMs.Kind, func(b store.Batch) {
+				s.applyVMs(b)
+				followBalancers()
+			})
 		})
 	})
+	if s.config.Endpoints == nil {
+		followVMs()
+	} else {
+		start(func() error {
+			return s.config.Endpoints(ctx, func(all []metalv1.ManagementEndpoints) {
+				s.table.setOtherEndpoints(all)
+				followVMs()
+			})
+		})
+	}
 	start(func() error {
 		return follow(atlas.HostEvidence.Kind, func(b store.Batch) {
 			if len(b.Events) > 0 {

@@ -29,6 +29,8 @@ type table struct {
 	byHost map[string][]*endpoint
 	// routed counts the VMs that have a route for each address.
 	routed map[netip.Addr]int
+	// otherEndpoints has those of [Config.Endpoints], merged.
+	otherEndpoints []metalv1.ManagementEndpoints
 }
 
 func newTable() *table {
@@ -47,6 +49,7 @@ type endpoint struct {
 	route
 	name    string
 	network handle
+	public  netip.Addr
 	// reserved lists the hosts on which the VM has a reservation.
 	reserved []string
 }
@@ -58,7 +61,7 @@ type route struct {
 }
 
 func endpointOf(vm *atlas.VM, mesh netip.Prefix) *endpoint {
-	e := &endpoint{name: vm.Name, network: unique.Make(vm.Spec.Network.Name)}
+	e := &endpoint{name: vm.Name, network: unique.Make(vm.Spec.Network.Name), public: vm.Status.PublicIPv4}
 	for _, r := range vm.Status.Reservations {
 		e.reserved = append(e.reserved, r.Host)
 	}
@@ -125,7 +128,7 @@ func (t *table) setVM(id string, e *endpoint) {
 	none := &endpoint{}
 	old := cmp.Or(t.vms[id], none)
 	e = cmp.Or(e, none)
-	if old.route == e.route && slices.Equal(old.reserved, e.reserved) {
+	if old.route == e.route && old.public == e.public && slices.Equal(old.reserved, e.reserved) {
 		return
 	}
 	t.remove(id, old)
@@ -201,6 +204,8 @@ func (t *table) setHost(name string, host *atlas.Host) (added bool) {
 	case !slices.EqualFunc(old.Status.UnknownVMs, host.Status.UnknownVMs, sameAddresses):
 	case !reflect.DeepEqual(old.Status.UnknownLoadBalancers, host.Status.UnknownLoadBalancers):
 	case firstPlacement(old, host):
+	case !slices.Equal(old.Status.Listeners.Addresses, host.Status.Listeners.Addresses):
+	case !slices.Equal(old.Status.Listeners.Ports, host.Status.Listeners.Ports):
 	case !maps.Equal(old.Labels, host.Labels):
 		m.mark(outdated)
 		return added

@@ -103,6 +103,8 @@ func derive(seen *metalv1.VM, mesh netip.Prefix) *atlas.VM {
 		Resources: atlas.SizeOf(d), DiskLimits: atlasv1.DiskLimits(d.DiskLimits), Power: atlasv1.PowerState(d.Power),
 		Hostname: d.Hostname, SSHKeys: d.SSHKeys, Metadata: d.Metadata, StoragePool: d.StoragePool,
 		Network: atlasv1.RoutedNetwork{AddressPool: atlasv1.NoAddressPool, Egress: string(n.Egress), PrivateMbps: n.PrivateMbps, PublicMbps: n.PublicMbps},
+
+		ManagementAccess: n.ManagementAccess,
 	}}
 	for _, a := range d.Volumes {
 		m.Spec.Volumes = append(m.Spec.Volumes, atlas.AttachmentOf(&m.Spec, a))

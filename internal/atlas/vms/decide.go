@@ -192,7 +192,7 @@ func decide(vm *atlas.VM, d *metalv1.Desired, network metalv1.NetworkSpec, devic
 func equalNetworks(a, b metalv1.NetworkSpec) bool {
 	sameAddresses := a.PublicIPv4 == b.PublicIPv4 && a.MeshIPv4 == b.MeshIPv4 && a.MeshIPv6 == b.MeshIPv6
 	sameRates := a.PrivateMbps == b.PrivateMbps && a.PublicMbps == b.PublicMbps
-	sameOptions := a.Egress == b.Egress && a.ReachServer == b.ReachServer && a.Failover == b.Failover
+	sameOptions := a.Egress == b.Egress && a.ReachServer == b.ReachServer && a.Failover == b.Failover && a.ManagementAccess == b.ManagementAccess
 	return sameOptions && sameAddresses && sameRates && equalFirewalls(a.Firewall, b.Firewall)
 }
 

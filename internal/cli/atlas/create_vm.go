@@ -48,6 +48,7 @@ Firewalls, rate limits and other settings need a manifest; see 'freehold explain
 	resourceFlags(cmd, &spec.Resources)
 	a.nameFlag(cmd, &spec.StoragePool, "storage-pool", "StoragePool", "storage pool of the boot disk; default: local, or that of the original of a clone")
 	f.BoolVar(&spec.Failover, "failover", false, failoverUsage)
+	f.BoolVar(&spec.ManagementAccess, "management-access", false, "let the guest connect to metald on the hosts and to Talos machines in maintenance mode")
 	volumes := f.StringSlice("volume", nil, "`name` of an existing volume to attach; may be repeated")
 	a.completeFlag(cmd, "volume", "Volume")
 	keyFiles := f.StringArray("ssh-key", nil, "`file` of public SSH keys; may be repeated; default: your saved keys")

@@ -72,6 +72,8 @@ func (s *Server) sync(ctx context.Context, in *syncInput) (*syncOutput, error) {
 		NameZones:      in.Body.NameZones,
 		LoadBalancers:  in.Body.LoadBalancers,
 		TrustedKeys:    make([]token.Key, len(in.Body.TrustedKeys)),
+
+		ManagementEndpoints: in.Body.ManagementEndpoints,
 	}
 	for i, k := range in.Body.TrustedKeys {
 		var err error
@@ -106,6 +108,7 @@ func (s *Server) reportOf(r host.SyncResponse) metalv1.HostReport {
 		Features:        r.Features,
 		SilentPeers:     r.SilentPeers,
 		LoadBalancers:   r.LoadBalancers,
+		Listeners:       r.Listeners,
 	}
 	if s.Credentials != nil {
 		out.Credentials = s.Credentials.Report()

@@ -399,7 +399,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	}
 	d.balancers = balancer.New(d.network, d.logger)
 	d.host = host.New(host.Config{
-		BlockedMerges: d.disks.BlockedMerges, Balancers: d.balancers,
+		BlockedMerges: d.disks.BlockedMerges, Balancers: d.balancers, Management: d.network,
 		Store: d.store, Meter: meter, VMs: d.vms, Volumes: d.volumes.List, Images: d.images, Mesh: d.mesh, Pool: pool, Faults: d.hostFaults,
 		Logger: d.logger, Versions: func() map[string]string { return versions(cfg.Version, d.hypervisor.CurrentHost()) },
 		Features: func() metalv1.HostFeatures {
@@ -408,6 +408,9 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 			return features
 		},
 	})
+	if err := d.host.LoadManagementEndpoints(ctx); err != nil {
+		return err
+	}
 	if err := errors.Join(d.host.LoadNames(ctx), d.host.ResumeBalancers(ctx)); err != nil {
 		return err
 	}

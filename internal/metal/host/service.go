@@ -69,7 +69,8 @@ type Config struct {
 	Pool   Pool
 	Logger *slog.Logger
 	// Balancers runs the load balancers of the last sync.
-	Balancers Balancers
+	Balancers  Balancers
+	Management Management
 	// Volumes returns the host's volumes.
 	Volumes func(context.Context) ([]metalv1.Volume, error)
 	// BlockedMerges is [storage.Disks.BlockedMerges].
@@ -111,7 +112,7 @@ func New(c Config) *Service {
 	return s
 }
 
-// Sync atomically stores the peers, images, names, load balancers and keys in r, and returns the host's status. It rejects
+// Sync atomically stores the peers, images, names, load balancers, endpoints and keys in r, and returns the host's status. It rejects
 // a request with [network.ErrInvalidPeers], [token.ErrInvalidKeys], [token.ErrKeyConflict],
 // [image.ErrConflict] or, for an invalid image, name or load balancer, a *[vm.InvalidError]. If it returns [store.ErrFull], all
 // but the keys apply until the daemon restarts, so that running VMs keep their mesh.
@@ -146,6 +147,9 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 		if err := putIfChanged(tx, balancersBlob, r.LoadBalancers); err != nil {
 			return err
 		}
+		if err := putIfChanged(tx, managementBlob, r.ManagementEndpoints); err != nil {
+			return err
+		}
 		return putIfChanged(tx, regionBlob, wanted)
 	})
 	switch {
@@ -158,6 +162,7 @@ func (s *Service) Sync(ctx context.Context, r SyncRequest) (SyncResponse, error)
 	}
 	s.setNames(r.NameZones)
 	s.Balancers.Set(r.LoadBalancers)
+	s.Management.SetManagementEndpoints(r.ManagementEndpoints)
 	for _, changed := range []chan struct{}{s.peersChanged, s.imagesChanged} {
 		select {
 		case changed <- struct{}{}:
@@ -355,5 +360,6 @@ func (s *Service) status(ctx context.Context) (SyncResponse, error) {
 		Features:        s.Features(),
 		SilentPeers:     s.Mesh.SilentPeers(),
 		LoadBalancers:   s.Balancers.Reports(),
+		Listeners:       s.Management.Listeners(),
 	}, nil
 }

@@ -31,6 +31,7 @@ type fakeHost struct {
 	fail     error
 	calls    chan struct{}
 	checkErr error
+	closed   []metalv1.ManagementEndpoints
 }
 
 func (w *fakeHost) Ensure(_ context.Context, peers []metalv1.Peer) error {
@@ -78,8 +79,8 @@ func (v vms) List(context.Context) ([]*vm.Record, error) { return v, nil }
 func newService(t *testing.T, s store.Store, w *fakeHost, machines vms) *Service {
 	t.Helper()
 	return New(Config{
-		Balancers: balancer.New(nil, nil),
-		Store:     s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w, BlockedMerges: func() []string { return nil },
+		Balancers: balancer.New(nil, nil), Management: w,
+		Store: s, Meter: w, VMs: machines, Images: w, Mesh: w, Pool: w, BlockedMerges: func() []string { return nil },
 		Logger:   slog.New(slog.DiscardHandler),
 		Versions: func() map[string]string { return map[string]string{"metald": "test"} },
 		Faults:   func() []metalv1.Fault { return nil },

@@ -16,6 +16,8 @@ type SyncRequest struct {
 	Record         string
 	NameZones      []metalv1.NameZone
 	LoadBalancers  []metalv1.LoadBalancer
+
+	ManagementEndpoints []metalv1.ManagementEndpoints
 }
 
 // SyncResponse is the status of the host.
@@ -30,4 +32,5 @@ type SyncResponse struct {
 	SilentPeers      []string
 	Features         metalv1.HostFeatures
 	LoadBalancers    []metalv1.LoadBalancerReport
+	Listeners        metalv1.Listeners
 }

@@ -46,9 +46,8 @@ func hostAccess(spec metalv1.NetworkSpec, own []netip.Addr, server metalv1.Firew
 }
 
 // ownAddresses returns the sorted addresses of the host, except those that no other machine can use.
-// The caller holds s.mu.
-func (s *shared) ownAddresses() (own []netip.Addr) {
-	for e := range s.view.state {
+func (v *view) ownAddresses() (own []netip.Addr) {
+	for e := range v.state {
 		if e.kind == address && e.addr.IsGlobalUnicast() {
 			own = append(own, e.addr)
 		}

@@ -123,6 +123,7 @@ func New(c Config) (*Network, error) {
 	n := &Network{Config: c, names: names{c.Prefix}, host: host, attachments: map[int]*attachment{}, changed: make(chan struct{}, 1)}
 	n.shared.announced = map[entry]string{}
 	n.shared.access = map[int][]metalv1.FirewallRule{}
+	n.shared.managers = map[int]bool{}
 	n.shared.network = n
 	n.shared.uplink.Store(&uplinkState{})
 	n.loadState(uplinkFile, &n.shared.storedRoute)
@@ -134,6 +135,7 @@ func New(c Config) (*Network, error) {
 	if v, err := host.view(); err == nil {
 		n.shared.initBridgeState(v)
 		n.shared.bridges.Store(new(v.bridges()))
+		n.shared.addresses.Store(new(v.ownAddresses()))
 		v.Close()
 	}
 	return n, nil

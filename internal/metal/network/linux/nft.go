@@ -65,7 +65,11 @@ func (r *ruleset) set(s *nftables.Set, elements []nftables.SetElement) *nftables
 	// Assign the ID here because the library's global counter is not synchronized.
 	r.sets++
 	s.ID = r.sets
-	r.err = errors.Join(r.err, r.conn.AddSet(s, elements))
+	r.err = errors.Join(r.err, r.conn.AddSet(s, nil))
+	const maxElements = 1000 // a message holds 64 KiB of them
+	for chunk := range slices.Chunk(elements, maxElements) {
+		r.err = errors.Join(r.err, r.conn.SetAddElements(s, chunk))
+	}
 	if !s.Dynamic {
 		r.staticSets = append(r.staticSets, s.Name)
 	}

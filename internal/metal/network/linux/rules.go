@@ -59,6 +59,10 @@ type hostRules struct {
 	// Access has the connections that each slot may open to the host, except to ManagementPorts.
 	Access          map[int][]metalv1.FirewallRule
 	ManagementPorts []uint16
+	// Management has the endpoints elsewhere that are closed to guests. The slots in Managers may connect to
+	// those, and to ManagementPorts.
+	Management []metalv1.ManagementEndpoints
+	Managers   []int
 }
 
 // build writes the host's table. VM packets arrive with a link or mesh source address; the output
@@ -98,6 +102,9 @@ func (h hostRules) build(r *ruleset) {
 	}
 	admitToHost := func(c *nftables.Chain, match []expr.Any) {
 		for _, port := range h.ManagementPorts {
+			for _, slot := range h.Managers {
+				r.rule(c, l4(unix.IPPROTO_TCP), ports(port, port), match, iif(n.veth(slot)), mode(metalv1.EgressUplink), setMark(0), accept())
+			}
 			r.rule(c, l4(unix.IPPROTO_TCP), ports(port, port), match, drop())
 			r.rule(c, l4(unix.IPPROTO_UDP), ports(port, port), match, drop())
 		}
@@ -130,6 +137,7 @@ func (h hostRules) build(r *ruleset) {
 	r.rule(input, iif(n.mesh()), drop())
 
 	h.buildBridgedQuota(r)
+	closed := h.buildClosedEndpoints(r)
 
 	// A packet must pass two copies of the forwarding rules, so that deleting a chain or a rule from one
 	// copy lets no additional traffic through.
@@ -148,6 +156,7 @@ func (h hostRules) build(r *ruleset) {
 
 		r.rule(fromVM, established(), accept())
 		r.rule(fromVM, invalid(), drop())
+		r.rule(fromVM, jump(h.buildManagement(r, "management"+suffix, closed)))
 		r.rule(fromVM, vms(false), inSet(public, false), mode(metalv1.EgressUplink), accept())
 		r.rule(fromVM, vms(false), inSet(public, false), reject())
 		for _, out := range [][]expr.Any{vms(false), oif(n.mesh())} {

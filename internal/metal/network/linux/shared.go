@@ -46,6 +46,10 @@ type shared struct {
 	// access has the result of hostAccess for each slot that has any. After a restart, a VM opens no new
 	// connection to the host until its network has been configured again.
 	access map[int][]metalv1.FirewallRule
+	// management has the endpoints that are closed to all slots but those in managers. Like access, managers is
+	// empty after a restart.
+	management []metalv1.ManagementEndpoints
+	managers   map[int]bool
 	// server matches the connections to [Config.Server].
 	server metalv1.FirewallRule
 	info   hostInfo
@@ -61,6 +65,8 @@ type shared struct {
 	uplink atomic.Pointer[uplinkState]
 	// bridges is what the last refresh found. It is not guarded by mu.
 	bridges atomic.Pointer[[]metalv1.Bridge]
+	// addresses is a copy of info.addresses that is not guarded by mu.
+	addresses atomic.Pointer[[]netip.Addr]
 	// yieldedSlots has the slots with a yielded claim. It is not guarded by mu, and the map is never modified.
 	yieldedSlots atomic.Pointer[map[int]bool]
 }
@@ -97,6 +103,9 @@ func (s *shared) ensure(slot int, spec metalv1.NetworkSpec, claims []epochClaim)
 		return hostInfo{}, err
 	}
 	if err := s.setAccess(slot, hostAccess(spec, s.info.addresses, s.server)); err != nil {
+		return hostInfo{}, err
+	}
+	if err := s.setManagementAccess(slot, spec.ManagementAccess); err != nil {
 		return hostInfo{}, err
 	}
 	info := s.info
@@ -199,7 +208,7 @@ func (s *shared) ensureTable() error {
 	n := s.network
 	rules := hostRules{
 		Prefix: n.Prefix, Uplinks: s.info.uplinks, Public: s.public, Limited: n.quota.limitedSlots(),
-		Access: s.access, ManagementPorts: n.ManagementPorts,
+		Access: s.access, ManagementPorts: n.ManagementPorts, Management: s.management, Managers: slices.Sorted(maps.Keys(s.managers)),
 	}
 	rules.Bridges, rules.Ports = s.connectedPorts()
 	sum := digest(rules)
@@ -248,6 +257,7 @@ func (s *shared) refresh() error {
 	})
 	s.uplink.Store(s.inspectUplinks())
 	s.bridges.Store(new(s.view.bridges()))
+	s.addresses.Store(new(s.info.addresses))
 	s.refreshedAt = time.Now()
 	s.repaired = false
 	return nil
@@ -265,7 +275,7 @@ func (s *shared) findDownUplink() *string {
 func (s *shared) inspect() hostInfo {
 	n := s.network
 	v := s.view
-	info := hostInfo{mtu: defaultMTU, addresses: s.ownAddresses()}
+	info := hostInfo{mtu: defaultMTU, addresses: v.ownAddresses()}
 	up4, up6 := v.default4, v.default6
 	if n.Uplink != "" {
 		up4 = v.index(n.Uplink)
@@ -470,7 +480,7 @@ func (s *shared) detach(slot int) error {
 	if err := s.setClaims(slot, nil); err != nil {
 		return err
 	}
-	if err := s.setAccess(slot, nil); err != nil {
+	if err := errors.Join(s.setAccess(slot, nil), s.setManagementAccess(slot, false)); err != nil {
 		return err
 	}
 	if err := s.view.deleteLink(s.network.veth(slot)); err != nil {

@@ -79,6 +79,7 @@ export function manifest(values) {
     noSavedSSHKeys: entersKeys(values) || undefined,
     userData: values.userData || undefined,
     streamNode: values.streamNode ? true : undefined,
+    managementAccess: values.managementAccess ? true : undefined,
   };
   return { kind: "VirtualMachine", metadata: metadataOf(values), spec };
 }
@@ -284,6 +285,13 @@ function VMForm({ stored, images, suggestedImage, pools, sharedPools, keys }) {
     ...hardwareFields.map((field) => ({ ...field, when: choosesHardware })),
     { name: "userData", label: "User data", type: "textarea", path: "spec.userData", placeholder: "#cloud-config" },
     { name: "streamNode", label: "Enroll the VM as a stream node", type: "checkbox", path: "spec.streamNode" },
+    {
+      name: "managementAccess",
+      label: "Allow management access",
+      type: "checkbox",
+      path: "spec.managementAccess",
+      help: "Lets the guest connect to metald and to Talos machines in maintenance mode.",
+    },
   ];
   return html`<${PageForm}
     intro=${error && html`<${Notice} health="warning">The defaults are unknown. ${capitalize(error.message)}<//>`}

@@ -74,6 +74,7 @@ function Overview({ target, object: { metadata, spec, status }, summary }) {
     "Being released": status.releasingIPv4?.join(", "),
     "Mesh address": status.meshIPv4,
     "Routed network": spec.network?.name,
+    "Management access": spec.managementAccess && "On",
     "Bridged networks": spec.nics?.map((nic) => nic.network).join(", "),
     "Reported by the guest": status.nics?.flatMap((nic) => nic.addresses ?? []).join(", "),
     "Placement group": spec.placement?.group,
