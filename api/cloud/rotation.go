@@ -7,15 +7,17 @@ type RotationPhase string
 
 // The phases of a rotation, in order. Each ends once every machine has gone through it.
 const (
-	RotationPending   RotationPhase = "pending"   // nothing has changed yet
-	RotationTrusting  RotationPhase = "trusting"  // machines accept the new CAs too
-	RotationSwitching RotationPhase = "switching" // machines use the new CAs, and accept the old ones too
-	RotationRenewing  RotationPhase = "renewing"  // workers replace their kubelets' certificates
-	RotationRevoking  RotationPhase = "revoking"  // machines stop accepting the old CAs
-	RotationStaging   RotationPhase = "staging"   // workers store the new trustd token for their next boot
-	RotationRebooting RotationPhase = "rebooting" // machines reboot with that token
-	RotationComplete  RotationPhase = "complete"
-	RotationCanceled  RotationPhase = "canceled"
+	RotationPending             RotationPhase = "pending"              // nothing has changed yet
+	RotationTrusting            RotationPhase = "trusting"             // machines accept the new CAs too
+	RotationSwitchingTalos      RotationPhase = "switching-talos"      // machines use the new Talos CA, and accept the old one too
+	RotationRevokingTalos       RotationPhase = "revoking-talos"       // machines stop accepting the old Talos CA
+	RotationSwitchingKubernetes RotationPhase = "switching-kubernetes" // machines use the new Kubernetes CA, and accept the old one too
+	RotationRenewing            RotationPhase = "renewing"             // workers replace their kubelets' certificates
+	RotationRevokingKubernetes  RotationPhase = "revoking-kubernetes"  // machines stop accepting the old Kubernetes CA
+	RotationStaging             RotationPhase = "staging"              // workers store the new trustd token for their next boot
+	RotationRebooting           RotationPhase = "rebooting"            // machines reboot with that token
+	RotationComplete            RotationPhase = "complete"
+	RotationCanceled            RotationPhase = "canceled"
 )
 
 // ConditionRotating is True while a tenant's credentials are being replaced, and reports the progress.
@@ -28,9 +30,10 @@ const ReasonRotating = "Rotating"
 // AdoptTimeout limits the adoption of a cluster's credentials.
 const AdoptTimeout = 2 * time.Minute
 
-// RotationRequest selects what a rotation replaces. If neither field is set, both apply.
+// RotationRequest selects the CAs that a rotation replaces. If neither field is set, both apply. Every
+// rotation also replaces the trustd token, renews the certificate of the etcd CA, and reboots the machines.
 type RotationRequest struct {
-	Talos      bool `json:"talos,omitempty" doc:"Replace the Talos CA and the trustd token, and renew the certificate of the etcd CA. Every machine reboots."`
+	Talos      bool `json:"talos,omitempty" doc:"Replace the Talos CA."`
 	Kubernetes bool `json:"kubernetes,omitempty" doc:"Replace the Kubernetes CA, the aggregator CA, the service account key and the bootstrap token. Pods that use the Kubernetes API restart."`
 }
 
@@ -43,7 +46,7 @@ type AdoptRequest struct {
 type Rotation struct {
 	ID string `json:"id" doc:"Identifies the rotation."`
 	RotationRequest
-	Phase       RotationPhase `json:"phase" doc:"One of pending, trusting, switching, renewing, revoking, staging, rebooting, complete or canceled."`
+	Phase       RotationPhase `json:"phase" doc:"One of pending, trusting, switching-talos, revoking-talos, switching-kubernetes, renewing, revoking-kubernetes, staging, rebooting, complete or canceled."`
 	Adopted     bool          `json:"adopted,omitempty" doc:"Whether the new credentials were read from the cluster instead of being generated."`
 	RequestedBy string        `json:"requestedBy" doc:"The user who requested it."`
 	RequestedAt time.Time     `json:"requestedAt" doc:"When it was requested."`

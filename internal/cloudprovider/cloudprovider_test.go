@@ -78,7 +78,7 @@ func TestRotationRenewsClient(t *testing.T) {
 		}})
 		<-time.After(time.Minute)
 		atlastest.Edit(e.Region, cloud.Tenants, "prod", func(t *cloud.Tenant) {
-			t.Status.Rotation = &cloudv1.Rotation{Phase: cloudv1.RotationSwitching}
+			t.Status.Rotation = &cloudv1.Rotation{Phase: cloudv1.RotationSwitchingKubernetes}
 		})
 		<-time.After(time.Minute)
 		if n := e.Connections.Load(); n != 2 {

@@ -35,9 +35,8 @@ use --adopt to take over the ones that the cluster has.`,
 	}
 	var o rotateOptions
 	flags := cmd.Flags()
-	flags.BoolVar(&o.scope.Talos, "talos", false, "only replace the Talos CA and the trustd token, and renew the etcd CA; machines reboot")
-	flags.BoolVar(&o.scope.Kubernetes, "kubernetes", false,
-		"only replace the Kubernetes and aggregator CAs, the service account key and the bootstrap token; no machine reboots")
+	flags.BoolVar(&o.scope.Talos, "talos", false, "replace the Talos CA but not the Kubernetes CA, so that kubeconfigs stay valid")
+	flags.BoolVar(&o.scope.Kubernetes, "kubernetes", false, "replace the Kubernetes CA but not the Talos CA, so that talosconfigs stay valid")
 	flags.BoolVar(&o.withdraw, "cancel", false, "cancel a rotation whose new credentials are not in use yet")
 	flags.BoolVar(&o.adopt, "adopt", false, "take over the credentials that the cluster runs with, instead of generating new ones")
 	flags.StringVar(&o.talosconfig, "talosconfig", "", "with --adopt, a talosconfig file of the cluster's new Talos CA, with the role os:admin")

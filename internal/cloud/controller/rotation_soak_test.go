@@ -5,6 +5,7 @@
 package controller
 
 import (
+	"encoding/base64"
 	"errors"
 	"net/http"
 	"strings"
@@ -23,12 +24,8 @@ var onlyTalos = cloudv1.RotationRequest{Talos: true}
 
 // lastingPhases are those in which machines are updated.
 var lastingPhases = []cloudv1.RotationPhase{
-	cloudv1.RotationTrusting, cloudv1.RotationSwitching, cloudv1.RotationRenewing, cloudv1.RotationRevoking, cloudv1.RotationRebooting,
-}
-
-func (r *env) untilPhase(phase cloudv1.RotationPhase) {
-	r.Helper()
-	r.until("the rotation is "+string(phase), func() bool { return r.phase() == phase })
+	cloudv1.RotationTrusting, cloudv1.RotationSwitchingTalos, cloudv1.RotationRevokingTalos,
+	cloudv1.RotationSwitchingKubernetes, cloudv1.RotationRenewing, cloudv1.RotationRevokingKubernetes, cloudv1.RotationRebooting,
 }
 
 func (r *env) cancelRotation() error {
@@ -51,8 +48,8 @@ func TestRotationScopes(t *testing.T) {
 		old := r.rotate(onlyKubernetes)
 		r.untilRotated(2)
 		r.expectReplaced(old, onlyKubernetes)
-		if r.totalBoots() != boots {
-			r.Error("a machine rebooted")
+		if r.totalBoots() != boots+2 {
+			r.Error("a machine did not reboot, so Talos still has the old Kubernetes credentials")
 		}
 		old = r.rotate(onlyTalos)
 		r.untilRotated(2)
@@ -122,7 +119,7 @@ func TestRotationWaitsForOfflineControlPlane(t *testing.T) {
 		r.startProd(3, 0, 0)
 		member := r.simulated(r.snapshot("prod").At("cp-2"))
 		old := r.rotate(everything)
-		r.untilPhase(cloudv1.RotationSwitching)
+		r.untilPhase(cloudv1.RotationSwitchingKubernetes)
 		member.PowerOff()
 		r.untilCondition(cloudv1.ConditionRotating, "unreachable machines: cp-2")
 		member.PowerOn()
@@ -148,7 +145,7 @@ func TestCancelRotation(t *testing.T) {
 		r.expectReplaced(old, cloudv1.RotationRequest{})
 
 		r.rotate(everything)
-		r.untilPhase(cloudv1.RotationSwitching)
+		r.untilPhase(cloudv1.RotationSwitchingTalos)
 		if err := r.cancelRotation(); !errors.Is(err, cloud.ErrRefused) {
 			r.Errorf("canceling after the switch: %v, want a refusal", err)
 		}
@@ -161,7 +158,7 @@ func TestWorkerRebootsWithStagedToken(t *testing.T) {
 		r.startProd(1, 2, 0)
 		s := r.snapshot("prod")
 		old := r.rotate(onlyTalos)
-		r.untilPhase(cloudv1.RotationRevoking)
+		r.untilPhase(cloudv1.RotationRevokingTalos)
 		last := r.simulated(s.At("w-1"))
 		r.until("the last worker has its configuration", func() bool { return !strings.Contains(string(last.Config()), "acceptedCAs") })
 		if err := last.Inject(talosim.Fault{Kind: talosim.RefuseConfig, Reason: "not now"}); err != nil {
@@ -183,7 +180,7 @@ func TestRotationWithOtherChanges(t *testing.T) {
 		old := r.rotate(everything)
 		r.untilPhase(cloudv1.RotationTrusting)
 		r.scale("prod", "w", 2)
-		r.untilPhase(cloudv1.RotationSwitching)
+		r.untilPhase(cloudv1.RotationSwitchingTalos)
 		r.scale("prod", "w", 3)
 		r.untilPhase(cloudv1.RotationRenewing)
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = true })
@@ -194,7 +191,7 @@ func TestRotationWithOtherChanges(t *testing.T) {
 			s.Paused = false
 			s.KubernetesVersion = "1.35.0"
 		})
-		r.untilPhase(cloudv1.RotationRevoking)
+		r.untilPhase(cloudv1.RotationRevokingKubernetes)
 		r.scale("prod", "w", 2)
 		r.untilPhase(cloudv1.RotationRebooting)
 		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.TalosVersion = "1.12.7" })
@@ -209,6 +206,7 @@ func TestSnapshotFromBeforeRotationRestores(t *testing.T) {
 		r.startProd(1, 1, 0)
 		r.namespaceRequest(http.MethodPost, "before")
 		r.kube().Put(kubeapi.ConfigMaps, kubeapi.NewObject(kubeapi.ConfigMaps, "kube-system", oldCAs))
+		r.addDaemonPod("operator", "operator")
 		r.takeSnapshot("good")
 		r.namespaceRequest(http.MethodPost, "after")
 		old := r.rotate(everything)
@@ -217,6 +215,9 @@ func TestSnapshotFromBeforeRotationRestores(t *testing.T) {
 		r.untilRestored(1)
 		if _, ok := r.kube().Get(kubeapi.ConfigMaps, "kube-system", oldCAs); ok {
 			r.Error("extension API servers trust the old CAs again")
+		}
+		if _, ok := r.kube().Get(kubeapi.Pods, "default", "operator"); ok {
+			r.Error("a pod that may have started with the snapshot's CA was not restarted")
 		}
 		r.expectReplaced(old, everything)
 	})
@@ -254,14 +255,34 @@ func TestTalosCAFromTalosctlIsNotReverted(t *testing.T) {
 }
 
 func TestAdoptionFinishesInterruptedRotation(t *testing.T) {
+	for name, c := range map[string]struct {
+		scope    cloudv1.RotationRequest
+		switched []string
+	}{
+		"the worker uses the old CAs":      {everything, []string{"cp-0"}},
+		"the worker uses the old Talos CA": {onlyTalos, []string{"cp-0"}},
+		"the kubelets have not renewed":    {onlyKubernetes, []string{"cp-0", "w-0"}},
+	} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				r.startProd(1, 1, 0)
+				old := r.prodSecrets()
+				r.mustAdopt(r.rotateByHand(c.scope, false, c.switched...))
+				r.timeout = 30 * time.Minute
+				r.untilRotated(2)
+				r.expectReplaced(old, c.scope)
+			})
+		})
+	}
+}
+
+func TestPatchThatAcceptsOldCAHoldsRotation(t *testing.T) {
 	inVirtualTime(t, 0, func(r *env) {
-		r.startProd(1, 1, 0)
-		old := r.prodSecrets()
-		next := r.rotateByHand(everything, false, "cp-0")
-		r.mustAdopt(next)
-		r.timeout = 30 * time.Minute
-		r.untilRotated(2)
-		r.expectReplaced(old, everything)
+		r.startProd(1, 0, 0)
+		patch := "cluster: {acceptedCAs: [{crt: " + base64.StdEncoding.EncodeToString(r.prodSecrets().KubernetesCA()) + "}]}"
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ConfigPatches = []cloudv1.InlinePatch{{Name: "ca", Patch: patch}} })
+		r.rotate(everything)
+		r.untilCondition(cloudv1.ConditionRotating, "a config patch sets the Kubernetes CA")
 	})
 }
 

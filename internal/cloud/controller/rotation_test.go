@@ -20,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
@@ -63,6 +64,11 @@ func (r *env) rotate(scope cloudv1.RotationRequest) (old *talos.Secrets) {
 }
 
 func (r *env) phase() cloudv1.RotationPhase { return r.snapshot("prod").Tenant.Status.Rotation.Phase }
+
+func (r *env) untilPhase(phase cloudv1.RotationPhase) {
+	r.Helper()
+	r.until("the rotation is "+string(phase), func() bool { return r.phase() == phase })
+}
 
 // untilRotated waits until prod is Ready, which must imply that its rotation is complete.
 func (r *env) untilRotated(machines int) {
@@ -114,9 +120,12 @@ func (r *env) expectReplaced(old *talos.Secrets, scope cloudv1.RotationRequest) 
 		r.Errorf("%d Talos APIs and %d API servers admit the new credentials, want %d and %d", a, b, wantTalos, wantKubernetes)
 	}
 	var want []string
+	if scope.Talos || scope.Kubernetes {
+		want = append(want, "etcd CA", "trustd token")
+	}
 	if scope.Talos {
 		wantTalos = 0
-		want = append(want, "Talos CA", "etcd CA", "trustd token")
+		want = append(want, "Talos CA")
 	}
 	if scope.Kubernetes {
 		wantKubernetes = 0
@@ -127,7 +136,7 @@ func (r *env) expectReplaced(old *talos.Secrets, scope cloudv1.RotationRequest) 
 		r.Errorf("%d Talos APIs and %d API servers admit the old credentials, want %d and %d", a, b, wantTalos, wantKubernetes)
 	}
 	for _, m := range s.ControlPlane() {
-		got, err := old.Overridden(r.simulated(m).Config())
+		got, err := old.Pinned(r.simulated(m).Config())
 		if slices.Sort(got); err != nil || !slices.Equal(got, want) {
 			r.Errorf("%s has replaced %q (%v), want %q", cluster.Slot(m), got, err, want)
 		}
@@ -197,7 +206,19 @@ func TestRotation(t *testing.T) {
 		boots := r.totalBoots()
 		stop := r.watchNodes()
 		old := r.rotate(everything)
-		r.until("the reboots are about to begin", func() bool { return r.phase() == cloudv1.RotationRebooting })
+		r.untilPhase(cloudv1.RotationSwitchingKubernetes)
+		if n, _ := r.admitted(old); n > 0 {
+			t.Errorf("%d machines still accept the old Talos CA, and may no longer reach trustd", n)
+		}
+		r.until("pods are given the new CA", func() bool {
+			o, ok := r.kube().Get(kubeapi.ConfigMaps, "kube-system", "kube-root-ca.crt")
+			return ok && kubeapi.String(o, "data", "ca.crt") != string(old.KubernetesCA())
+		})
+		<-time.After(talosim.Demo.NodeLost)
+		if _, ok := r.kube().Get(kubeapi.Pods, "default", "operator"); !ok {
+			t.Error("a pod was evicted while kubelets may have had the old CA in their caches")
+		}
+		r.untilPhase(cloudv1.RotationRebooting)
 		stop()
 		if a, b := r.admitted(old); a+b > 0 {
 			r.Errorf("%d APIs admit the old credentials until they reboot", a+b)
@@ -299,7 +320,9 @@ func TestKubernetesCAFromTalosctlIsNotReverted(t *testing.T) {
 			r.mustAdopt(nil)
 			r.untilRotated(2)
 		})
-		r.expectReplaced(old, onlyKubernetes)
+		if _, n := r.admitted(old); n > 0 {
+			t.Error("the old Kubernetes CA is back")
+		}
 	})
 }
 

@@ -1,6 +1,7 @@
 package talos
 
 import (
+	"bytes"
 	"crypto"
 	"crypto/rand"
 	"crypto/sha256"
@@ -103,13 +104,31 @@ func foreign(cfg config.Provider, own *secrets.Bundle, retired []string) (names 
 	return names
 }
 
-// Overridden names those of s that have another value in the YAML configuration in text.
-func (s *Secrets) Overridden(text []byte) ([]string, error) {
+// AlsoAccepted names the CAs of s that cfg accepts besides its issuing ones.
+func (s *Secrets) AlsoAccepted(cfg config.Provider) (names []string) {
+	if cfg.Machine() == nil {
+		return nil
+	}
+	accepts := func(list []*x509.PEMEncodedCertificate, ca []byte) bool {
+		return slices.ContainsFunc(list, func(c *x509.PEMEncodedCertificate) bool { return bytes.Contains(c.Crt, bytes.TrimSpace(ca)) })
+	}
+	if accepts(cfg.Machine().Security().AcceptedCAs(), s.TalosCA()) {
+		names = append(names, SecretTalosCA)
+	}
+	if accepts(cfg.Cluster().AcceptedCAs(), s.KubernetesCA()) {
+		names = append(names, SecretKubernetesCA)
+	}
+	return names
+}
+
+// Pinned names those of s that a rotation cannot replace in the YAML configuration in text: it has
+// another value for them, or would go on accepting them.
+func (s *Secrets) Pinned(text []byte) ([]string, error) {
 	cfg, err := load(text)
 	if err != nil {
 		return nil, err
 	}
-	return s.Foreign(cfg, nil), nil
+	return slices.Concat(s.Foreign(cfg, nil), s.AlsoAccepted(cfg)), nil
 }
 
 // CheckSecrets returns ErrForeignSecret if the YAML configuration in text would replace a secret of
@@ -182,6 +201,11 @@ func (s *Secrets) Rotated(scope cloudv1.RotationRequest) (*Secrets, error) {
 			b.Secrets.BootstrapToken = id + "." + secret
 		}
 	}), nil
+}
+
+// WithTalosCAOf returns a copy of s with the Talos CA of other.
+func (s *Secrets) WithTalosCAOf(other *Secrets) *Secrets {
+	return s.edit(func(b *secrets.Bundle) { b.Certs.OS = other.bundle.Certs.OS })
 }
 
 // ellipticVersion is the last Talos version whose service account key is not an RSA key.

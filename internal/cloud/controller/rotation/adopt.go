@@ -21,7 +21,7 @@ import (
 
 // Adopt makes the secrets that the tenant's control plane runs with the server's own, on behalf of user
 // by. It is for a cluster whose credentials were rotated by hand, or after the database was backed up.
-// If some machines still use a former CA, the resulting rotation finishes the change.
+// If some machines still use or accept a former CA, the resulting rotation finishes the change.
 //
 // Machines are read with the tenant's credentials or else with creds, which may be nil. Adopt changes
 // none of them. It returns [cloud.ErrRefused] if there is nothing that can be adopted.
@@ -72,21 +72,29 @@ func (r *Rotator) Adopt(ctx context.Context, tenant string, creds *machineapi.Cr
 // adoption returns the rotation that takes a tenant from its current secrets to the adopted ones, given
 // what its machines run.
 func adoption(t *cloud.Tenant, current, adopted *talos.Secrets, configs []config.Provider, by string) *cloudv1.Rotation {
+	changed := cloudv1.RotationRequest{
+		Talos:      !slices.Equal(current.TalosCA(), adopted.TalosCA()),
+		Kubernetes: !slices.Equal(current.KubernetesCA(), adopted.KubernetesCA()),
+	}
 	var unfinished cloudv1.RotationRequest
 	for _, cfg := range configs {
-		lagging := adopted.Foreign(cfg, nil)
-		unfinished.Talos = unfinished.Talos || slices.Contains(lagging, talos.SecretTalosCA)
-		unfinished.Kubernetes = unfinished.Kubernetes || slices.Contains(lagging, talos.SecretKubernetesCA)
-	}
-	scope, phase := unfinished, cloudv1.RotationSwitching
-	if !unfinished.Talos && !unfinished.Kubernetes {
-		phase = cloudv1.RotationComplete
-		scope.Talos = !slices.Equal(current.TalosCA(), adopted.TalosCA())
-		scope.Kubernetes = !slices.Equal(current.KubernetesCA(), adopted.KubernetesCA())
+		lagging := slices.Concat(adopted.Foreign(cfg, nil), current.AlsoAccepted(cfg))
+		unfinished.Talos = unfinished.Talos || (changed.Talos && slices.Contains(lagging, talos.SecretTalosCA))
+		unfinished.Kubernetes = unfinished.Kubernetes || (changed.Kubernetes && slices.Contains(lagging, talos.SecretKubernetesCA))
 	}
 	now := time.Now()
-	rotation := cloud.NewRotation(t, scope, by, now)
+	rotation := cloud.NewRotation(t, unfinished, by, now)
 	rotation.Adopted = true
+	accept(rotation, current)
+	phase := cloudv1.RotationComplete
+	switch {
+	case unfinished.Kubernetes:
+		phase = cloudv1.RotationSwitchingKubernetes
+	case unfinished.Talos:
+		phase = cloudv1.RotationSwitchingTalos
+	default:
+		rotation.RotationRequest = changed
+	}
 	enter(rotation, phase, current, adopted, now)
 	return rotation
 }

@@ -9,8 +9,8 @@ import (
 	"strings"
 	"time"
 
+	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/record"
@@ -23,14 +23,33 @@ const kubernetesRecord record.Kind[kubernetesWork] = "rotation"
 type kubernetesWork struct {
 	// Rotation is the ID of the latest rotation that has replaced them.
 	Rotation string `json:"rotation,omitempty"`
-	// TokenReplaced and TrustReset name the rotation and the etcd restore after which that work was last
-	// done. A restore can bring back the old values.
+	// TokenReplaced, TrustReset and PodsListed hold the mark at which that work was last done.
 	TokenReplaced string `json:"tokenReplaced,omitempty"`
 	TrustReset    string `json:"trustReset,omitempty"`
-	// PodsListed is the ID of the rotation that Pods belongs to.
-	PodsListed string `json:"podsListed,omitempty"`
+	PodsListed    string `json:"podsListed,omitempty"`
+	// PublishedAt is when pods were first seen to be given the current CA. It is zero once they are listed.
+	PublishedAt time.Time `json:"publishedAt,omitzero"`
 	// Pods maps the UIDs of the pods that remain to be restarted to their controllers.
 	Pods map[string]string `json:"pods,omitempty"`
+}
+
+// mark changes whenever the work has to be done again: with each rotation, and with each restore of etcd,
+// which can bring back the old values.
+func (w *kubernetesWork) mark(s *cluster.Snapshot) string {
+	return w.Rotation + "/" + s.Bootstrap.RestoreUID
+}
+
+// track starts over if the rotation in s has just replaced the Kubernetes secrets.
+func (w *kubernetesWork) track(s *cluster.Snapshot) {
+	r := s.Tenant.Status.Rotation
+	switch {
+	case !r.Kubernetes || r.ID == w.Rotation:
+	case r.Phase == cloudv1.RotationSwitchingKubernetes:
+		*w = kubernetesWork{Rotation: r.ID}
+	case r.Phase == cloudv1.RotationComplete:
+		*w = kubernetesWork{Rotation: r.ID}
+		w.PodsListed = w.mark(s) // Adopting a finished rotation disrupts nothing.
+	}
 }
 
 func (r *Rotator) readWork(ctx context.Context, t *cloud.Tenant) (work kubernetesWork, err error) {
@@ -46,14 +65,13 @@ func (r *Rotator) updateWork(ctx context.Context, t *cloud.Tenant, change func(*
 }
 
 // purgeKubernetes removes the replaced credentials that Kubernetes keeps in etcd.
-func (r *Rotator) purgeKubernetes(ctx context.Context, s *cluster.Snapshot) error {
-	work, err := r.readWork(ctx, s.Tenant)
-	if err != nil || work.Rotation == "" || !s.Bootstrap.Done {
-		return err
+func (r *Rotator) purgeKubernetes(ctx context.Context, s *cluster.Snapshot, work kubernetesWork) error {
+	if work.Rotation == "" || !s.Bootstrap.Done {
+		return nil
 	}
 	rotation := s.Tenant.Status.Rotation
-	mark := work.Rotation + "/" + s.Bootstrap.RestoreUID
-	oldCAInUse := rotation.ID == work.Rotation && phasesOutOldCAs(rotation)
+	mark := work.mark(s)
+	oldCAInUse := acceptsOldKubernetesCA(rotation) || rotation.Phase == cloudv1.RotationRevokingKubernetes
 	resetsTrust := work.TrustReset != mark && !oldCAInUse
 	if work.TokenReplaced == mark && !resetsTrust {
 		return nil
@@ -85,25 +103,13 @@ func (r *Rotator) purgeKubernetes(ctx context.Context, s *cluster.Snapshot) erro
 }
 
 // restartPods replaces the pods that use the Kubernetes API, and returns an error while any remain.
-// Talos gives pods only the CA that is in use, and most programs read it only when they start.
-func (r *Rotator) restartPods(ctx context.Context, s *cluster.Snapshot, desired map[string]access.Desired) error {
-	rotation := s.Tenant.Status.Rotation
-	if !rotation.Kubernetes || !phasesOutOldCAs(rotation) {
+// Talos gives pods only the CA that is in use, and most programs read it only when they start. After a
+// restore of etcd, pods may have started with the CA in the snapshot.
+func (r *Rotator) restartPods(ctx context.Context, s *cluster.Snapshot, work kubernetesWork) error {
+	listed := work.PodsListed == work.mark(s)
+	finished := listed && len(work.Pods) == 0
+	if work.Rotation == "" || !s.Bootstrap.Done || finished {
 		return nil
-	}
-	work, err := r.readWork(ctx, s.Tenant)
-	if err != nil {
-		return err
-	}
-	listed := work.PodsListed == rotation.ID
-	if listed && len(work.Pods) == 0 {
-		return nil
-	}
-	switching := func(m *cloud.Machine) bool {
-		return cluster.IsControlPlane(m) && m.Status.Connected && s.InRollout(m) && m.Status.ConfigDigest != desired[cluster.GroupOf(m)].WithInstall(m).Digest
-	}
-	if !listed && slices.ContainsFunc(s.Machines, switching) {
-		return fmt.Errorf("%w for the control plane", errUnderWay)
 	}
 	client, err := r.Access.Kubernetes(ctx, s, r.Timing.APIProbeTimeout)
 	if err != nil {
@@ -111,7 +117,7 @@ func (r *Rotator) restartPods(ctx context.Context, s *cluster.Snapshot, desired 
 	}
 	defer client.Close()
 	if !listed {
-		if err := r.awaitRootCA(ctx, s, client); err != nil {
+		if err := r.awaitRootCA(ctx, s, client, work.PublishedAt); err != nil {
 			return err
 		}
 	}
@@ -125,7 +131,8 @@ func (r *Rotator) restartPods(ctx context.Context, s *cluster.Snapshot, desired 
 	plan := planRestarts(work.Pods, pods, time.Now())
 	if !listed || !maps.Equal(plan.remaining, work.Pods) {
 		err := r.updateWork(ctx, s.Tenant, func(w *kubernetesWork) {
-			w.PodsListed = rotation.ID
+			w.PodsListed = work.mark(s)
+			w.PublishedAt = time.Time{}
 			w.Pods = plan.remaining
 		})
 		if err != nil {
@@ -135,8 +142,38 @@ func (r *Rotator) restartPods(ctx context.Context, s *cluster.Snapshot, desired 
 	return plan.carryOut(func(p kubeprobe.Pod) error { return client.Evict(ctx, p) })
 }
 
-// awaitRootCA returns an error until new pods are given the tenant's current CA.
-func (r *Rotator) awaitRootCA(ctx context.Context, s *cluster.Snapshot, client *kubeprobe.Client) error {
+// awaitRootCA returns an error until new pods are given the tenant's current CA, and a token that is
+// signed with its current key.
+//
+// After a restart of the API server, a kubelet serves ConfigMaps from a stale cache for up to a minute.
+// A kube-proxy that started meanwhile would be ready, but would never connect.
+func (r *Rotator) awaitRootCA(ctx context.Context, s *cluster.Snapshot, client *kubeprobe.Client, publishedAt time.Time) error {
+	if !publishedAt.IsZero() && time.Since(publishedAt) >= r.Timing.SettleKubelet {
+		return nil
+	}
+	if publishedAt.IsZero() {
+		if err := r.checkRootCA(ctx, s, client); err != nil {
+			return err
+		}
+		if err := r.updateWork(ctx, s.Tenant, func(w *kubernetesWork) { w.PublishedAt = time.Now().UTC() }); err != nil {
+			return fmt.Errorf("record that the CA is published: %w", err)
+		}
+	}
+	return fmt.Errorf("%w for the kubelets to receive the new CA", errUnderWay)
+}
+
+// checkRootCA returns an error unless the control plane has switched to the current CA, and has published it.
+func (r *Rotator) checkRootCA(ctx context.Context, s *cluster.Snapshot, client *kubeprobe.Client) error {
+	desired, err := r.Access.DesiredByGroup(ctx, s)
+	if err != nil {
+		return err
+	}
+	outdated := func(m *cloud.Machine) bool {
+		return m.Status.Connected && s.InRollout(m) && m.Status.ConfigDigest != desired[cluster.GroupOf(m)].WithInstall(m).Digest
+	}
+	if s.Tenant.Status.Rotation.Phase == cloudv1.RotationSwitchingKubernetes && slices.ContainsFunc(s.ControlPlane(), outdated) {
+		return fmt.Errorf("%w for the control plane", errUnderWay)
+	}
 	secrets, _, err := r.Access.TalosCredentials(ctx, s.Tenant.Name)
 	if err != nil {
 		return err

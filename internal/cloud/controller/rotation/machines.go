@@ -67,7 +67,7 @@ func (r *Rotator) awaitMachines(ctx context.Context, s *cluster.Snapshot, desire
 	return members, nil
 }
 
-// checkPatches returns an error if a config patch would keep a secret on one of the machines from changing.
+// checkPatches returns an error if a config patch would keep a secret valid on one of the machines.
 func checkPatches(machines []*cloud.Machine, desired map[string]access.Desired) error {
 	for _, m := range machines {
 		d := desired[cluster.GroupOf(m)]
@@ -75,7 +75,7 @@ func checkPatches(machines []*cloud.Machine, desired map[string]access.Desired) 
 		if err != nil {
 			return err
 		}
-		names, err := d.Secrets().Overridden(text)
+		names, err := d.Secrets().Pinned(text)
 		if err != nil {
 			return err
 		}

@@ -10,16 +10,19 @@ import (
 )
 
 // phases returns those that r goes through before it is complete.
+//
+// A worker learns the addresses of the control plane with the Kubernetes credentials that it booted with.
+// Once those are replaced, it may be unable to reach trustd. The Talos CA therefore goes first, and every
+// rotation ends with a reboot.
 func phases(r *cloudv1.Rotation) []cloudv1.RotationPhase {
-	list := []cloudv1.RotationPhase{cloudv1.RotationPending, cloudv1.RotationTrusting, cloudv1.RotationSwitching}
-	if r.Kubernetes {
-		list = append(list, cloudv1.RotationRenewing)
-	}
-	list = append(list, cloudv1.RotationRevoking)
+	list := []cloudv1.RotationPhase{cloudv1.RotationPending, cloudv1.RotationTrusting}
 	if r.Talos {
-		list = append(list, cloudv1.RotationStaging, cloudv1.RotationRebooting)
+		list = append(list, cloudv1.RotationSwitchingTalos, cloudv1.RotationRevokingTalos)
 	}
-	return list
+	if r.Kubernetes {
+		list = append(list, cloudv1.RotationSwitchingKubernetes, cloudv1.RotationRenewing, cloudv1.RotationRevokingKubernetes)
+	}
+	return append(list, cloudv1.RotationStaging, cloudv1.RotationRebooting)
 }
 
 // nextPhase returns the successor of the phase of r, which must be active.
@@ -28,14 +31,9 @@ func nextPhase(r *cloudv1.Rotation) cloudv1.RotationPhase {
 	return list[slices.Index(list, r.Phase)+1]
 }
 
-// usesPrepared reports whether the secrets that the preceding phase has prepared take effect in phase.
-func usesPrepared(phase cloudv1.RotationPhase) bool {
-	return phase == cloudv1.RotationSwitching || phase == cloudv1.RotationRebooting
-}
-
-// phasesOutOldCAs reports whether machines use the new CAs, while some may still accept the old ones.
-func phasesOutOldCAs(r *cloudv1.Rotation) bool {
-	return r.Phase == cloudv1.RotationSwitching || r.Phase == cloudv1.RotationRenewing || r.Phase == cloudv1.RotationRevoking
+// acceptsOldKubernetesCA reports whether r has replaced the Kubernetes CA, and has yet to revoke the old one.
+func acceptsOldKubernetesCA(r *cloudv1.Rotation) bool {
+	return r.Phase == cloudv1.RotationSwitchingKubernetes || r.Phase == cloudv1.RotationRenewing
 }
 
 // enter moves r to a phase, in which the tenant's secrets change from before to after.
@@ -44,10 +42,14 @@ func enter(r *cloudv1.Rotation, phase cloudv1.RotationPhase, before, after *talo
 	r.SecretsDigest = after.Digest()
 	r.Retired = slices.Concat(r.Retired, before.Retired(after))
 	switch phase {
-	case cloudv1.RotationSwitching:
-		accept(r, before)
-	case cloudv1.RotationRevoking:
+	case cloudv1.RotationSwitchingTalos:
+		r.AcceptedTalosCA = string(before.TalosCA())
+	case cloudv1.RotationRevokingTalos:
 		r.AcceptedTalosCA = ""
+	case cloudv1.RotationSwitchingKubernetes:
+		r.AcceptedKubernetesCA = string(before.KubernetesCA())
+	case cloudv1.RotationRevokingKubernetes:
+		r.AcceptedTalosCA = "" // An adoption may have skipped the phases of the Talos CA.
 		r.AcceptedKubernetesCA = ""
 	case cloudv1.RotationComplete:
 		r.FinishedAt = new(now.UTC().Truncate(time.Second))
@@ -70,13 +72,15 @@ func describe(r *cloudv1.Rotation) string {
 		return "removing replaced credentials from Kubernetes"
 	}
 	activities := map[cloudv1.RotationPhase]string{
-		cloudv1.RotationPending:   "checking the machines",
-		cloudv1.RotationTrusting:  "trusting the new CAs",
-		cloudv1.RotationSwitching: "switching to the new CAs",
-		cloudv1.RotationRenewing:  "renewing the kubelets' certificates",
-		cloudv1.RotationRevoking:  "revoking the old CAs",
-		cloudv1.RotationStaging:   "staging the new trustd token",
-		cloudv1.RotationRebooting: "rebooting with the new trustd token",
+		cloudv1.RotationPending:             "checking the machines",
+		cloudv1.RotationTrusting:            "trusting the new CAs",
+		cloudv1.RotationSwitchingTalos:      "switching to the new Talos CA",
+		cloudv1.RotationRevokingTalos:       "revoking the old Talos CA",
+		cloudv1.RotationSwitchingKubernetes: "switching to the new Kubernetes CA",
+		cloudv1.RotationRenewing:            "renewing the kubelets' certificates",
+		cloudv1.RotationRevokingKubernetes:  "revoking the old Kubernetes CA",
+		cloudv1.RotationStaging:             "staging the new trustd token",
+		cloudv1.RotationRebooting:           "rebooting with the new trustd token",
 	}
 	list := phases(r)
 	return fmt.Sprintf("step %d of %d, %s", slices.Index(list, r.Phase)+1, len(list), activities[r.Phase])

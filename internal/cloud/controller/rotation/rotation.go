@@ -6,7 +6,7 @@
 // token that workers stage; evictions and other changes in Kubernetes; the rotation record; the Rotating condition.
 //
 // A phase only changes the desired configuration, which package rollout delivers under its usual rules.
-// Machines in adjacent phases work together, so a rotation can stop anywhere for any length of time.
+// Machines in adjacent phases work together, so a rotation can stop anywhere.
 // The next phase begins once every machine has its configuration and accepts that phase's credentials.
 package rotation
 
@@ -91,22 +91,25 @@ func (r *Rotator) step(ctx context.Context, s *cluster.Snapshot) error {
 		}
 		return nil
 	}
-	if err := r.purgeKubernetes(ctx, s); err != nil {
+	work, err := r.readWork(ctx, s.Tenant)
+	if err != nil {
 		return err
 	}
+	if err := r.purgeKubernetes(ctx, s, work); err != nil {
+		return err
+	}
+	// The old CA can be revoked while pods still restart. A reboot has to wait: until kube-proxy and its
+	// like have restarted, they do not learn where a drain moves other pods.
 	rotation := s.Tenant.Status.Rotation
+	if err := r.restartPods(ctx, s, work); err != nil && !acceptsOldKubernetesCA(rotation) {
+		return err
+	}
 	if !rotation.Active() {
 		return nil
 	}
 	desired, err := r.Access.DesiredByGroup(ctx, s)
 	if err != nil {
 		return err
-	}
-	// The old CAs can be revoked while pods still restart. A reboot has to wait: until kube-proxy and its
-	// like have restarted, they do not learn where a drain moves other pods.
-	errPods := r.restartPods(ctx, s, desired)
-	if errPods != nil && rotation.Phase == cloudv1.RotationRevoking {
-		return errPods
 	}
 	members, err := r.awaitMachines(ctx, s, desired)
 	if err != nil {
@@ -123,12 +126,9 @@ func (r *Rotator) advance(ctx context.Context, s *cluster.Snapshot, members []*c
 	}
 	rotation := *s.Tenant.Status.Rotation
 	next := nextPhase(&rotation)
-	secrets := current
-	var prepared *talos.Secrets
-	if usesPrepared(next) {
-		if secrets, err = r.Vault.PreparedSecrets(ctx, s.Tenant); err != nil {
-			return err
-		}
+	secrets, prepared, err := r.secretsFor(ctx, s.Tenant, next, current)
+	if err != nil {
+		return err
 	}
 	enter(&rotation, next, current, secrets, time.Now())
 	if err := r.verify(ctx, s, members, secrets.During(&rotation)); err != nil {
@@ -136,18 +136,38 @@ func (r *Rotator) advance(ctx context.Context, s *cluster.Snapshot, members []*c
 	}
 	switch next {
 	case cloudv1.RotationTrusting:
-		if prepared, err = current.Rotated(rotation.RotationRequest); err == nil {
-			accept(&rotation, prepared)
+		accept(&rotation, prepared)
+	case cloudv1.RotationRebooting:
+		if err := r.stageToken(ctx, members, secrets.TrustdToken()); err != nil {
+			return err
+		}
+	}
+	return r.commit(ctx, s, &rotation, secrets, prepared)
+}
+
+// secretsFor returns the secrets of the next phase of t, and those that later phases will use, if any.
+func (r *Rotator) secretsFor(
+	ctx context.Context, t *cloud.Tenant, next cloudv1.RotationPhase, current *talos.Secrets,
+) (secrets, prepared *talos.Secrets, err error) {
+	switch next {
+	case cloudv1.RotationTrusting:
+		prepared, err = current.Rotated(t.Status.Rotation.RotationRequest)
+	case cloudv1.RotationSwitchingTalos:
+		if prepared, err = r.Vault.PreparedSecrets(ctx, t); err != nil {
+			return nil, nil, err
+		}
+		return current.WithTalosCAOf(prepared), prepared, nil
+	case cloudv1.RotationRevokingTalos:
+		if t.Status.Rotation.Kubernetes {
+			prepared, err = r.Vault.PreparedSecrets(ctx, t)
 		}
 	case cloudv1.RotationStaging:
 		prepared, err = current.RotatedAtBoot()
-	case cloudv1.RotationRebooting:
-		err = r.stageToken(ctx, members, secrets.TrustdToken())
+	case cloudv1.RotationSwitchingKubernetes, cloudv1.RotationRebooting:
+		secrets, err = r.Vault.PreparedSecrets(ctx, t)
+		return secrets, nil, err
 	}
-	if err != nil {
-		return err
-	}
-	return r.commit(ctx, s, &rotation, secrets, prepared)
+	return current, prepared, err
 }
 
 // commit stores a rotation together with its secrets. It fails if the inputs of s have changed.
@@ -164,10 +184,8 @@ func (r *Rotator) commit(ctx context.Context, s *cluster.Snapshot, rotation *clo
 		if err := cloud.Tenants.Update(tx, current.Tenant); err != nil {
 			return err
 		}
-		if rotation.Kubernetes && !rotation.Cancelable() {
-			if err := kubernetesRecord.Update(tx, s.Tenant.UID, func(w *kubernetesWork) { w.Rotation = rotation.ID }); err != nil {
-				return err
-			}
+		if err := kubernetesRecord.Update(tx, s.Tenant.UID, func(w *kubernetesWork) { w.track(current) }); err != nil {
+			return err
 		}
 		return cloud.InvalidateReady(tx, s.Tenant.Name)
 	})

@@ -14,7 +14,7 @@ const rotate = (tenant) => ({
   label: "Rotate credentials",
   title: `Rotate the credentials of ${tenant}`,
   danger:
-    "Existing kubeconfigs and talosconfigs will be refused. Pods that use the Kubernetes API restart, and replacing the Talos CA drains and reboots every machine.",
+    "Existing kubeconfigs and talosconfigs will be refused. Pods that use the Kubernetes API restart, and every machine is drained and rebooted.",
   confirm: tenant,
   fields: [
     {
