@@ -54,7 +54,7 @@ use --adopt to take over the ones that the cluster has.`,
 			return func() error { return a.awaitRotation(ctx, c, t, rotation, o.timeout) }, nil
 		}
 		if rotation.Active() {
-			a.Notef("To follow it:  freehold wait tenant/%s\n%s", t.Name, afterRotation(t.Name))
+			a.Notef("To follow it:  freehold wait tenant/%s\nOnce it is complete:\n%s", t.Name, afterRotation(t.Name))
 		}
 		return nil, nil
 	}
@@ -108,6 +108,6 @@ func (a *app) awaitRotation(ctx context.Context, c *client.Client, t resource.Ta
 }
 
 func afterRotation(tenant string) string {
-	return fmt.Sprintf("Once it is complete, get new credentials with 'freehold kubeconfig %s' and 'freehold talosconfig %[1]s',\n"+
-		"and back up the server: earlier backups lack the new secrets.\n", tenant)
+	return fmt.Sprintf("Get new credentials with 'freehold kubeconfig %s' and 'freehold talosconfig %[1]s'.\n"+
+		"Back up the server: earlier backups lack the new secrets.\n", tenant)
 }
