@@ -190,14 +190,17 @@ func (s *ServingCert) Config() *tls.Config {
 	return &tls.Config{MinVersion: tls.VersionTLS12, GetCertificate: s.current}
 }
 
-// expiryWarning is how long before expiry Health starts to fail.
-const expiryWarning = 10 * 24 * time.Hour
+// expiryWarning returns how long before the expiry of c Health starts to fail: a seventh of its lifetime, and at most
+// 90 days. An ACME client that works has renewed it by then, with a third of the lifetime or 30 days left.
+func expiryWarning(c *x509.Certificate) time.Duration {
+	return min(c.NotAfter.Sub(c.NotBefore)/7, 90*24*time.Hour)
+}
 
 // Health returns an error if the certificate expires soon.
 func (s *ServingCert) Health() (string, error) {
 	pair, _ := s.current(nil)
 	until := pair.Leaf.NotAfter
-	if left := time.Until(until); left < expiryWarning {
+	if time.Until(until) < expiryWarning(pair.Leaf) {
 		return "", fmt.Errorf("the certificate expires on %s: replace its files", until.UTC().Format(time.DateOnly))
 	}
 	return "valid until " + until.UTC().Format(time.DateOnly), nil

@@ -3,6 +3,7 @@ package pki
 import (
 	"bytes"
 	"crypto/tls"
+	"crypto/x509"
 	"log/slog"
 	"os"
 	"path/filepath"
@@ -124,5 +125,25 @@ func TestReloadFollowsRepointedLink(t *testing.T) {
 	pathtest.Must(t, os.Remove(live), os.Symlink("new", live))
 	if after, _ := servedCert(t, s); after == before {
 		t.Error("the old certificate is still served")
+	}
+}
+
+func TestExpiryWarningFollowsTheLifetime(t *testing.T) {
+	const day = 24 * time.Hour
+	for _, c := range []struct{ lifetime, quietAt, warnsAt time.Duration }{
+		{160 * time.Hour, 2 * day, 20 * time.Hour},
+		{45 * day, 10 * day, 6 * day},
+		{90 * day, 20 * day, 12 * day},
+		{200 * day, 29 * day, 28 * day},
+		{ServingValidity, ServingValidity / 3, 50 * day},
+		{3650 * day, 91 * day, 89 * day},
+	} {
+		for left, want := range map[time.Duration]bool{c.quietAt: false, c.warnsAt: true, -day: true} {
+			expiry := time.Now().Add(left)
+			s := &ServingCert{pair: &tls.Certificate{Leaf: &x509.Certificate{NotBefore: expiry.Add(-c.lifetime), NotAfter: expiry}}}
+			if _, err := s.Health(); (err != nil) != want {
+				t.Errorf("with %s of %s left: got %v, want a warning: %t", left, c.lifetime, err, want)
+			}
+		}
 	}
 }
