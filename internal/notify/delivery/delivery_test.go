@@ -56,24 +56,42 @@ func TestRequests(t *testing.T) {
 
 func TestErrorsHaveTheCauseButNotTheURL(t *testing.T) {
 	host := serve(t, func(w http.ResponseWriter, r *http.Request) {
-		if strings.HasPrefix(r.URL.Path, "/moved") {
-			http.Redirect(w, r, "/login?from=hunter2", http.StatusFound)
-		} else if r.Method == http.MethodPost {
-			w.WriteHeader(http.StatusForbidden)
-			_, password, _ := r.BasicAuth()
-			fmt.Fprintf(w, `{"code": 40301, "error": "no access to %s with %s"}`, r.URL.Path, password)
-		}
+		w.WriteHeader(http.StatusForbidden)
+		_, password, _ := r.BasicAuth()
+		fmt.Fprintf(w, `{"code": 40301, "error": "no access to %s with %s"}`, r.URL.Path, password)
 	})
 	for url, want := range map[string]string{
 		"http://127.0.0.1:1/hunter2?key=hunter2":                  "connection refused",
 		"smtp://ada:hunter2@127.0.0.1:1/?from=a@b.c&to=a@b.c":     "connection refused",
 		"http://" + host + "/hunter2":                             "403 Forbidden",
-		"http://" + host + "/moved/hunter2":                       "redirect (302)",
 		"ntfy://ada:hunter2%2F1@" + host + "/hunter2?scheme=http": "no access",
 	} {
 		got := fmt.Sprint(Send(t.Context(), url, sample))
 		if !strings.Contains(got, want) || strings.Contains(got, "hunter2") {
 			t.Errorf("%s: got %q, want %q and no secret", url, got, want)
+		}
+	}
+}
+
+// A service that refuses redirects has the transport, and so its policy for addresses too.
+func TestNoServiceFollowsARedirect(t *testing.T) {
+	host := serve(t, func(w http.ResponseWriter, r *http.Request) {
+		if r.URL.Path != "/login" {
+			http.Redirect(w, r, "/login?from=hunter2", http.StatusFound)
+			return
+		}
+		fmt.Fprint(w, "{}")
+	})
+	for _, url := range []string{
+		"http://HOST/hunter2",
+		"ntfy://HOST/hunter2?scheme=http",
+		"gotify://HOST/Ahunter2.ccc.dd?disabletls=yes",
+		"mattermost://HOST/hunter2?disabletls=yes",
+		"matrix://:hunter2@HOST?rooms=!a:b&disabletls=yes",
+	} {
+		got := fmt.Sprint(Send(t.Context(), strings.Replace(url, "HOST", host, 1), sample))
+		if !strings.Contains(got, "redirect (302)") || strings.Contains(got, "hunter2") {
+			t.Errorf("%s: got %q, want a refusal and no secret", url, got)
 		}
 	}
 }
@@ -124,6 +142,9 @@ var checks = map[string]string{
 	"smtp://a.b/?to=hunter2@b.c":     "fromAddress missing",
 	"smtp://a.b/?from=a&To=b,c":      "one recipient",
 	"smtp://a.b/?timeout=hunter2":    "timeout",
+	"http://169.254.169.254/hunter2": "metadata addresses",
+	"smtp://[fe80::1]/?from=a&to=b":  "metadata addresses",
+	"ntfy://0xa9fea9fe/hunter2":      "four decimal numbers",
 	"ntfy://a.b/topic?hunter2":       "not a valid config key",
 }
 

@@ -55,7 +55,7 @@ func Send(ctx context.Context, url string, m Message) error {
 // Main delivers the message on standard input, prints any error, and returns the exit code.
 func Main() int {
 	time.AfterFunc(2*Timeout, func() { os.Exit(1) }) // in case the server has been killed
-	http.DefaultClient.CheckRedirect = checkRedirect
+	http.DefaultTransport = newTransport(nil) // most services offer no other way to set it
 	var r request
 	err := json.NewDecoder(os.Stdin).Decode(&r)
 	if err == nil {
@@ -66,10 +66,4 @@ func Main() int {
 		return 1
 	}
 	return 0
-}
-
-// checkRedirect refuses every redirect. Most would turn the request into a GET, whose success, for
-// example at a login page, would be mistaken for a delivery.
-func checkRedirect(r *http.Request, _ []*http.Request) error {
-	return fmt.Errorf("the service responded with a redirect (%d); use its final URL", r.Response.StatusCode)
 }

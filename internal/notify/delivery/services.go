@@ -25,6 +25,7 @@ import (
 	"github.com/nicholas-fedor/shoutrrr/pkg/services/specialized/generic"
 	"github.com/nicholas-fedor/shoutrrr/pkg/types"
 
+	"freehold.dev/freehold/internal/kernel/download"
 	"freehold.dev/freehold/internal/kernel/panics"
 )
 
@@ -95,6 +96,10 @@ func parse(rawURL string) (*url.URL, error) {
 	if s, _ := newService(u.Scheme); s == nil {
 		return nil, errors.New("must have the scheme " + schemes)
 	}
+	// In place of a host, Discord has the number of a webhook.
+	if err := download.CheckHost(u.Hostname()); err != nil && u.Scheme != "discord" {
+		return nil, fmt.Errorf("must have another host: %w", err)
+	}
 	query, err := url.ParseQuery(u.RawQuery)
 	if err != nil || u.Fragment != "" {
 		return nil, errors.New(`must have "#", "%" and ";" percent-encoded`)
@@ -146,6 +151,7 @@ func send(rawURL string, m Message) error {
 	if err != nil {
 		return err
 	}
+	replaceTransport(s)
 	params := types.Params{}
 	if titled {
 		params.SetTitle(m.Title)
