@@ -42,6 +42,8 @@ type Summary struct {
 
 	// FailedOverAt is when a failover last chose the host of a virtual machine.
 	FailedOverAt time.Time `json:"-"`
+	// OtherWarnings holds the further causes of the health if that is a warning.
+	OtherWarnings []Condition `json:"-"`
 	// Keywords are further words by which the server's search finds the object.
 	Keywords []string `json:"-"`
 	// Auxiliary marks what users do not regard as an object of its kind. The server never counts it, and

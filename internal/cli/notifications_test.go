@@ -152,3 +152,46 @@ func TestDeadHostCausesOneNotification(t *testing.T) {
 		has(t, received.one(t, 10*time.Minute), "host/h1 is healthy again", "tenant/prod")
 	}, received.install)
 }
+
+func TestWarningIsNotHiddenByAnEarlierOne(t *testing.T) {
+	var received inbox
+	configure := func(c *server.Config) {
+		received.install(c)
+		c.Version = "v1.2.0"
+	}
+	withEverything(t, configure, func(t *testing.T, s *shell, hosts map[string]*atlastest.Host) {
+		s.stdin = "https://example.com"
+		s.okLine("create notification-channel ops --url-file -")
+		warn := func(conditionType, message string) {
+			servertest.Put(t, s.server, cloud.Tenants, "prod", func(tenant *cloud.Tenant) {
+				tenant.Status.ObservedGeneration = 1
+				tenant.Status.Conditions = append(tenant.Status.Conditions, meta.Condition{Type: conditionType, Status: meta.ConditionTrue, Message: message})
+			})
+		}
+		warn(cloudv1.ConditionPaused, "it is paused")
+		hosts["h1"].SetVersion("v1.4.1")
+		has(t, received.one(t, 5*time.Minute), "it is paused", "metald v1.4.1 is too new")
+
+		warn(cloudv1.ConditionCAExpiring, "the etcd CA expires")
+		servertest.Put(t, s.server, atlas.Hosts, "h1", func(h *atlas.Host) { h.Status.Certificate.ExpiresAt = time.Now().Add(24 * time.Hour) })
+		has(t, received.one(t, 15*time.Minute), "the etcd CA expires", "the host's certificate expires")
+	})
+}
+
+func TestExpiryOfTheRegionalCAIsNotified(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		var received inbox
+		data := server.DataDir(t.TempDir())
+		start := func() *servertest.Server {
+			return servertest.NewInMemory(t, offline, received.install, func(c *server.Config) { c.Data = data })
+		}
+		s := newShellOn(t, start())
+		s.httpClient = s.server.HTTPClient
+		s.stdin = "https://example.com"
+		s.okLine("create notification-channel ops --url-file -")
+		s.server.Stop()
+		<-time.After((10*365 - 170) * 24 * time.Hour)
+		start()
+		has(t, received.one(t, 2*time.Minute), "server/region-ca", "freehold rotate region-ca")
+	})
+}

@@ -15,9 +15,12 @@ const (
 	// maxBody leaves room for a title and a footer in the 4096 bytes that ntfy and Telegram accept.
 	maxBody = 3200
 	// maxLine, in bytes, is below the limit of SMTP.
-	maxLine    = 600
-	maxName    = 120
-	timeLayout = "2006-01-02 15:04:05 UTC"
+	maxLine = 600
+	maxName = 120
+	// maxOtherCauses and maxOtherCause, in bytes, keep the description of one problem below maxBody.
+	maxOtherCauses = 4
+	maxOtherCause  = 250
+	timeLayout     = "2006-01-02 15:04:05 UTC"
 )
 
 // message is a notification that waits for its delivery.
@@ -36,6 +39,14 @@ func attentionMessage(incidents []incident, now time.Time) *message {
 		state = "need attention"
 	} else if incidents[0].last.Health == meta.HealthFailing {
 		state = "is failing"
+	}
+	return newMessage(incidents, state, describeProblem, now)
+}
+
+func reminderMessage(incidents []incident, now time.Time) *message {
+	state := "still needs attention"
+	if len(incidents) > 1 {
+		state = "still need attention"
 	}
 	return newMessage(incidents, state, describeProblem, now)
 }
@@ -96,6 +107,9 @@ func describeAll(incidents []incident, describe func(incident) string) string {
 func describeProblem(i incident) string {
 	text := fmt.Sprintf("%s: %s since %s\nCause: %s", clip(i.Name, maxName), i.last.Health, i.Since.UTC().Format(timeLayout),
 		clip(cmp.Or(i.last.Message, i.last.Reason), maxLine))
+	for _, cause := range i.last.OtherCauses[:min(len(i.last.OtherCauses), maxOtherCauses)] {
+		text += "\nCause: " + clip(cause, maxOtherCause)
+	}
 	if i.last.Advice != "" {
 		text += "\nNext: " + clip(i.last.Advice, maxLine)
 	}

@@ -23,6 +23,8 @@ const (
 	catchUpTime = 5 * time.Minute
 	// relapseTime is how long a recovery is remembered.
 	relapseTime = time.Hour
+	// reminderTime is how long a problem lasts before it is reported again. An expiry is first reported months ahead.
+	reminderTime = 7 * 24 * time.Hour
 )
 
 // recoveryHolds is how long a problem must stay away before its recovery is reported, by the number of
@@ -36,7 +38,9 @@ type Finding struct {
 	// Health is progressing if it is not known yet.
 	Health                  meta.Health
 	Reason, Message, Advice string
-	Since                   time.Time
+	// OtherCauses holds further messages.
+	OtherCauses []string
+	Since       time.Time
 	// Needs and Serves hold arbitrary keys. A problem can be explained by another that serves a key that it needs.
 	Needs, Serves []string
 }
@@ -76,8 +80,9 @@ type problem struct {
 	Name  string    `json:"name"`
 	Since time.Time `json:"since"`
 	// Told holds what has been reported and not resolved.
-	Told   reasons   `json:"told,omitempty"`
-	ToldAt time.Time `json:"toldAt,omitzero"`
+	Told       reasons   `json:"told,omitempty"`
+	ToldAt     time.Time `json:"toldAt,omitzero"`
+	RemindedAt time.Time `json:"remindedAt,omitzero"`
 	// Explained holds what needs no message of its own, because it follows from the problem with the ID Cause.
 	Explained reasons `json:"explained,omitempty"`
 	Cause     string  `json:"cause,omitempty"`
@@ -114,6 +119,16 @@ func (p *problem) isSpreading(now time.Time) bool {
 		return p.last.Health == meta.HealthFailing || p.Told.failing()
 	}
 	return p.last.Health == meta.HealthFailing && (p.isNews() || now.Sub(p.ToldAt) < spreadTime)
+}
+
+func (p *problem) wasJustTold(now time.Time) bool {
+	return len(p.Told) > 0 && now.Sub(p.ToldAt) < spreadTime
+}
+
+// isDue reports whether p should be reported now. A warning that follows a message waits, because it often passes.
+func (p *problem) isDue(now time.Time) bool {
+	waits := p.last.Health == meta.HealthWarning && p.wasJustTold(now)
+	return p.isNews() && p.untoldFor > patience && !waits
 }
 
 func (p *problem) goneFor(now time.Time, d time.Duration) bool {
@@ -171,8 +186,8 @@ func (t *tracker) observe(findings []Finding, complete bool, now time.Time) {
 	t.attribute(now)
 	for _, p := range t.problems {
 		// The reason often changes as a failure unfolds, as from an unreachable host to a fenced one.
-		noWorse := p.last.Health == meta.HealthWarning || p.Told.failing()
-		if p.isNews() && len(p.Told) > 0 && noWorse && now.Sub(p.ToldAt) < spreadTime {
+		stillFailing := p.last.Health == meta.HealthFailing && p.Told.failing()
+		if p.isNews() && stillFailing && p.wasJustTold(now) {
 			p.Told.add(&p.last)
 		}
 		if p.isNews() {
@@ -323,7 +338,7 @@ func (t *tracker) open() []incident {
 // announce returns the messages that are due, and regards them as delivered.
 func (t *tracker) announce(now time.Time) (messages []*message) {
 	if now.Sub(t.reportedAt) >= patience {
-		due := t.incidents(func(p *problem) bool { return p.isNews() && p.untoldFor > patience })
+		due := t.incidents(func(p *problem) bool { return p.isDue(now) })
 		if len(due) > 0 {
 			messages = append(messages, attentionMessage(due, now))
 			t.reportedAt = now
@@ -348,11 +363,27 @@ func (t *tracker) announce(now time.Time) (messages []*message) {
 			}
 		}
 	}
+	if reminder := t.remind(now); reminder != nil {
+		messages = append(messages, reminder)
+	}
 	maps.DeleteFunc(t.problems, func(_ string, p *problem) bool {
 		unrelated := len(p.Told) == 0 && p.Cause == ""
 		return unrelated && p.goneFor(now, forgetAfter) && now.Sub(p.RecoveredAt) >= relapseTime
 	})
 	return messages
+}
+
+// remind returns a message with all open incidents if one of them has gone unmentioned for too long, or else nil.
+func (t *tracker) remind(now time.Time) *message {
+	open := t.open()
+	forgotten := func(i incident) bool { return min(now.Sub(i.ToldAt), now.Sub(i.RemindedAt)) >= reminderTime }
+	if !slices.ContainsFunc(open, forgotten) {
+		return nil
+	}
+	for _, i := range open {
+		i.RemindedAt = now
+	}
+	return reminderMessage(open, now)
 }
 
 // recovered returns the reported incidents that are over, including their effects.

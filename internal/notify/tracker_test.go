@@ -177,6 +177,33 @@ func TestWorseOrNewCauseIsReported(t *testing.T) {
 	l.expect(time.Hour)
 }
 
+func TestWarningSoonAfterAMessageIsReportedIfItLasts(t *testing.T) {
+	l := newTimeline(t)
+	l.set("host", failing, "Unreachable")
+	l.expect(2*time.Minute, "host is failing")
+	l.set("host", warning, "MeshIncomplete")
+	l.expect(3 * time.Minute)
+	l.set("host", warning, "VersionSkew")
+	contains(t, l.expect(time.Hour, "host needs attention"), "VersionSkew")
+}
+
+func TestLastingProblemsShareAWeeklyReminder(t *testing.T) {
+	l := newTimeline(t)
+	skip := func(d time.Duration) { l.now = l.now.Add(d) }
+	l.set("ca", warning, "Expiring")
+	l.expect(2*time.Minute, "ca needs attention")
+	skip(reminderTime / 2)
+	l.set("tenant", warning, "Paused")
+	l.expect(2*time.Minute, "tenant needs attention")
+	for range 2 {
+		skip(reminderTime / 2)
+		l.expect(2*time.Minute, "ca and 1 more still need attention")
+		l.restart()
+		skip(reminderTime / 2)
+		l.expect(2 * time.Minute)
+	}
+}
+
 func TestProblemsThatExplainEachOtherAreReported(t *testing.T) {
 	l := newTimeline(t)
 	l.set("a", failing, "X", "a", "b")

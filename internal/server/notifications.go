@@ -95,10 +95,14 @@ func (o componentObserver) observe() (findings []notify.Finding) {
 func (o componentObserver) finding(name string, err error) notify.Finding {
 	f := notify.Finding{
 		ID: o.prefix + name, Name: o.prefix + name, Health: meta.HealthHealthy, Advice: "See 'freehold status' and the server's log.",
-		Serves: []string{name}, Needs: []string{"disk", "store"},
+		Serves: []string{name},
 	}
-	if name == "disk" || name == "certificate" {
-		f.Needs = nil
+	switch name {
+	case "disk", "certificate", "replicas", "root-key":
+	case "region-ca":
+		f.Needs = []string{"store"}
+	default:
+		f.Needs = []string{"disk", "store"}
 	}
 	if err != nil {
 		f.Health = meta.HealthFailing
@@ -118,9 +122,17 @@ func objectFinding(item *summary.Item, kind *resource.Info) notify.Finding {
 		name = path.Join(kind.Singular, item.Name)
 	}
 	f := notify.Finding{
-		ID: item.ID, Name: name, Health: item.Health, Reason: item.Reason, Message: item.Message, Since: item.Since,
+		ID: item.ID, Name: name, Health: item.Health, Message: cmp.Or(item.Message, item.Reason), Since: item.Since,
 		Advice: strings.TrimSpace(item.Advice + " See 'freehold describe " + name + "'."),
 	}
+	// A warning that someone lives with, such as a pause, must not hide a later one, such as an expiry.
+	reasons := []string{item.Reason}
+	for _, c := range item.OtherWarnings {
+		reasons = append(reasons, c.Reason)
+		f.OtherCauses = append(f.OtherCauses, cmp.Or(c.Message, c.Reason))
+	}
+	slices.Sort(reasons)
+	f.Reason = strings.Join(slices.Compact(reasons), ",")
 	f.Needs, f.Serves = dependencies(item)
 	return f
 }

@@ -67,9 +67,13 @@ func Of(m meta.Metadata, status meta.Readiness, rules Rules) meta.Summary {
 }
 
 // Raise sets the health of s and its cause, unless s already has one that is at least as urgent.
+// A second warning goes to s.OtherWarnings.
 func Raise(s *meta.Summary, health meta.Health, cause meta.Condition) {
-	if compareHealth(health, s.Health) < 0 {
+	switch {
+	case compareHealth(health, s.Health) < 0:
 		set(s, health, cause)
+	case health == meta.HealthWarning && s.Health == meta.HealthWarning && cause.Reason != s.Reason:
+		s.OtherWarnings = append(s.OtherWarnings, cause)
 	}
 }
 
@@ -78,4 +82,5 @@ func set(s *meta.Summary, health meta.Health, cause meta.Condition) {
 	s.Reason = cause.Reason
 	s.Message = cause.Message
 	s.Since = cause.LastTransitionTime
+	s.OtherWarnings = nil
 }

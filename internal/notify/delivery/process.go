@@ -55,7 +55,7 @@ func Send(ctx context.Context, url string, m Message) error {
 // Main delivers the message on standard input, prints any error, and returns the exit code.
 func Main() int {
 	time.AfterFunc(2*Timeout, func() { os.Exit(1) }) // in case the server has been killed
-	http.DefaultTransport = newTransport(nil) // most services offer no other way to set it
+	http.DefaultTransport = newTransport(nil)        // most services offer no other way to set it
 	var r request
 	err := json.NewDecoder(os.Stdin).Decode(&r)
 	if err == nil {
