@@ -5,7 +5,9 @@ import (
 	"context"
 	"errors"
 	"io"
+	"maps"
 	"net/http"
+	"slices"
 	"strings"
 	"sync"
 	"testing"
@@ -88,6 +90,10 @@ func TestNotificationChannel(t *testing.T) {
 			has(t, string(body), "phone")
 			outputs = append(outputs, string(body))
 		}
+		s.okLine("support-bundle bundle.tar.gz")
+		bundle := readBundle(t, "bundle.tar.gz")
+		has(t, bundle["objects/notification-channels.json"], "phone")
+		outputs = slices.AppendSeq(outputs, maps.Values(bundle))
 		s.stdin = "smtp://ada:hunter2@example.com"
 		refusal := s.fails("set", "notification-channel", "ops", "--url-file", "-")
 		has(t, refusal, "spec.url", "fromAddress missing")

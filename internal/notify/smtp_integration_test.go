@@ -31,7 +31,7 @@ func must(t *testing.T, err error) {
 	}
 }
 
-// mailServer is aiosmtpd. It requires STARTTLS, and stores messages in a Maildir.
+// mailServer is aiosmtpd. It requires STARTTLS and a login, and stores messages in a Maildir.
 type mailServer struct {
 	t                       *testing.T
 	address, dir, cert, key string
@@ -50,9 +50,28 @@ func newMailServer(t *testing.T) *mailServer {
 	return m
 }
 
+// mailHandler accepts mail only from the user ada. The command line of aiosmtpd cannot set a password.
+const mailHandler = `
+import base64
+from aiosmtpd.handlers import Mailbox
+from aiosmtpd.smtp import AuthResult
+
+class Handler(Mailbox):
+    async def auth_PLAIN(self, server, args):
+        return AuthResult(success=base64.b64decode(args[1]) == b"\0ada\0hunter2@home", handled=False)
+
+    async def handle_DATA(self, server, session, envelope):
+        if not session.authenticated:
+            return "530 Authentication required"
+        return await super().handle_DATA(server, session, envelope)
+`
+
 func (m *mailServer) start() {
-	proctest.Start(m.t, exec.Command(proctest.Tool(m.t, "aiosmtpd"), "--nosetuid", "--listen", m.address,
-		"--tlscert", m.cert, "--tlskey", m.key, "--class", "aiosmtpd.handlers.Mailbox", filepath.Join(m.dir, "mail")))
+	must(m.t, os.WriteFile(filepath.Join(m.dir, "login.py"), []byte(mailHandler), 0o600))
+	cmd := exec.Command(proctest.Tool(m.t, "aiosmtpd"), "--nosetuid", "--listen", m.address,
+		"--tlscert", m.cert, "--tlskey", m.key, "--class", "login.Handler", filepath.Join(m.dir, "mail"))
+	cmd.Env = append(os.Environ(), "PYTHONPATH="+m.dir)
+	proctest.Start(m.t, cmd)
 	wait.NoError(m.t, "the mail server listens", func() error {
 		conn, err := net.Dial("tcp", m.address)
 		if err != nil {
@@ -63,7 +82,7 @@ func (m *mailServer) start() {
 }
 
 func (m *mailServer) url() string {
-	return "smtp://" + m.address + "/?from=freehold@example.com&to=hunter2@example.com&requirestarttls=yes"
+	return "smtp://ada:hunter2%40home@" + m.address + "/?from=freehold@example.com&to=hunter2@example.com&requirestarttls=yes"
 }
 
 // subjects returns the sorted subjects of the messages that have arrived.
@@ -120,9 +139,9 @@ func TestEmail(t *testing.T) {
 	s.createChannel("mail", m.url())
 	fails("mail", "connection refused")
 	m.start()
-	s.createChannel("plain", strings.Replace(m.url(), "requirestarttls=yes", "starttls=no", 1))
+	s.createChannel("plain", strings.Replace(m.url(), "requirestarttls=yes", "starttls=no&auth=none", 1))
 	fails("plain", "530")
-	s.createChannel("login", strings.Replace(m.url(), "://", "://ada:hunter2@", 1))
+	s.createChannel("login", strings.Replace(m.url(), "%40home", "", 1))
 	fails("login", "535")
 	s.createChannel("misnamed", strings.Replace(m.url(), "127.0.0.1", "localhost", 1))
 	fails("misnamed", "certificate")
