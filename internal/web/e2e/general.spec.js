@@ -307,6 +307,7 @@ test("a notification channel is created, tested and repaired", async ({ page, ui
   await ui.review("notification-channel");
 
   await ui.act("Replace URL", { URL: `http://127.0.0.1:${webhook.address().port}/hunter2` });
+  await expect(ui.dialog).toBeHidden();
   await ui.click("Send test message");
   await expect(page.getByText("The test message was delivered.")).toBeVisible();
   expect(titles).toEqual(["Freehold: test message"]);
