@@ -86,6 +86,19 @@ func TestPinFollowsRotations(t *testing.T) {
 	}
 }
 
+func TestRestoredServerKeepsTheKeysInBetween(t *testing.T) {
+	first := newKey(t)
+	second := first.rotate(t)
+	key, _, err := pki.RotateServingKey(first.pem, second.rotate(t).pem, time.Now())
+	restored := serve(t, must(key, err))
+	for _, pinned := range []serverKey{first, second} {
+		config := must(tlsConfig("", pinned.fingerprint(), nil))
+		if err := config.VerifyConnection(tls.ConnectionState{PeerCertificates: restored.chain}); err != nil {
+			t.Error(err)
+		}
+	}
+}
+
 func TestPinnedCAEndorsesNothing(t *testing.T) {
 	ca := must(pki.NewCA("ca", time.Now()))
 	issued := must(pki.ParseCertificate(must(ca.Issue(pki.Subject{Name: "other", Role: pki.Node}, time.Now())).Certificate))

@@ -97,7 +97,11 @@ func selfSign(dir string, hosts []string, now time.Time) error {
 	if err != nil {
 		return fmt.Errorf("create server certificate: %w", err)
 	}
-	return writePair(dir, "tls", Pair{Certificate: append(encodeCertificate(der), endorsements(keyPEM)...), Key: keyPEM})
+	endorsements, err := ParseBundle(keyPEM)
+	if err != nil {
+		return fmt.Errorf("read the earlier TLS keys: %w", err)
+	}
+	return writePair(dir, "tls", Pair{Certificate: append(encodeCertificate(der), endorsements.PEM()...), Key: keyPEM})
 }
 
 // ServingKey returns the PEM key that [SelfSignedServingCert] uses in dir, or a new one if there is

@@ -1,15 +1,14 @@
 package pki
 
 import (
-	"bytes"
 	"crypto/ecdsa"
 	"crypto/elliptic"
 	"crypto/rand"
 	"crypto/x509"
 	"crypto/x509/pkix"
-	"encoding/pem"
 	"errors"
 	"fmt"
+	"slices"
 	"strconv"
 	"time"
 
@@ -37,39 +36,38 @@ func RotateServingKey(current, next []byte, now time.Time) (rotated []byte, keyF
 	if err != nil {
 		return nil, "", fmt.Errorf("read the new TLS key: %w", err)
 	}
-	chain := endorsements(current)
+	chain, err := ParseBundle(current)
+	if err != nil {
+		return nil, "", fmt.Errorf("read the earlier TLS keys: %w", err)
+	}
 	if len(chain) == 0 {
-		first, err := endorse(previous, previous, 0, now)
+		first, err := endorseServingKey(previous, previous, 0, now)
 		if err != nil {
 			return nil, "", err
 		}
-		chain = encodeCertificate(first.Raw)
+		chain = Bundle{first}
 	}
-	generation := 0
-	for block, rest := pem.Decode(chain); block != nil; block, rest = pem.Decode(rest) {
-		earlier, err := x509.ParseCertificate(block.Bytes)
-		if err != nil {
-			return nil, "", fmt.Errorf("read the earlier TLS keys: %w", err)
-		}
-		if key.PublicKey.Equal(earlier.PublicKey) {
-			return nil, "", ErrKeyReused
-		}
-		generation++
-	}
-	endorsement, err := endorse(key, previous, generation, now)
+	endorsement, err := endorseServingKey(key, previous, len(chain), now)
 	if err != nil {
 		return nil, "", err
+	}
+	if chain.Has(endorsement) {
+		return nil, "", ErrKeyReused
+	}
+	// The key of a later backup already descends from current, through keys that clients may have pinned.
+	if later, _ := ParseBundle(next); later.Has(chain[0]) {
+		return next, Fingerprint(endorsement), nil
 	}
 	keyPEM, err := encodeKey(key)
 	if err != nil {
 		return nil, "", err
 	}
-	return bytes.Join([][]byte{keyPEM, encodeCertificate(endorsement.Raw), chain}, nil), Fingerprint(endorsement), nil
+	return slices.Concat(keyPEM, encodeCertificate(endorsement.Raw), chain.PEM()), Fingerprint(endorsement), nil
 }
 
-// endorse returns a certificate in which previous names key as its successor. generation counts the
-// earlier keys. The certificate does not expire, and is of no use to a client that verifies CAs.
-func endorse(key, previous *ecdsa.PrivateKey, generation int, now time.Time) (*x509.Certificate, error) {
+// endorseServingKey returns a certificate in which previous names key as its successor. generation counts
+// the earlier keys. The certificate does not expire, and is of no use to a client that verifies CAs.
+func endorseServingKey(key, previous *ecdsa.PrivateKey, generation int, now time.Time) (*x509.Certificate, error) {
 	name := func(generation int) pkix.Name {
 		return pkix.Name{CommonName: meta.KeyEndorsementName, SerialNumber: strconv.Itoa(generation)}
 	}
@@ -81,14 +79,4 @@ func endorse(key, previous *ecdsa.PrivateKey, generation int, now time.Time) (*x
 		return nil, fmt.Errorf("sign the new TLS key: %w", err)
 	}
 	return x509.ParseCertificate(der)
-}
-
-// endorsements returns the PEM certificates that follow a serving key.
-func endorsements(key []byte) (chain []byte) {
-	for block, rest := pem.Decode(key); block != nil; block, rest = pem.Decode(rest) {
-		if block.Type == "CERTIFICATE" {
-			chain = append(chain, encodeCertificate(block.Bytes)...)
-		}
-	}
-	return chain
 }
