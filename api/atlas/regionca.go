@@ -61,6 +61,5 @@ type HostCredentials struct {
 	FailingSince   time.Time `json:"failingSince,omitzero" doc:"Since when its renewals have been failing."`
 }
 
-// ConditionCertificateRenewed is present, and False, while a host's renewals keep failing or its
-// certificate is overdue for one.
+// ConditionCertificateRenewed is present, and False, while a host's renewals keep failing.
 const ConditionCertificateRenewed = "CertificateRenewed"

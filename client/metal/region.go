@@ -38,18 +38,12 @@ func NewRegion(server, caFile, fingerprint string, onKeyRotation func(fingerprin
 	if err != nil {
 		return nil, err
 	}
-	transport.DisableKeepAlives = true // requests are weeks apart
+	transport.DisableKeepAlives = true // requests are rare
 	// A redirect must not carry the token elsewhere.
 	noRedirects := func(*http.Request, []*http.Request) error { return http.ErrUseLastResponse }
 	client := New(u.String(), &http.Client{Transport: transport, CheckRedirect: noRedirects})
 	client.http.Peer = "server"
 	return &Region{URL: u, TLS: transport.TLSClientConfig.Clone(), client: client}, nil
-}
-
-// Ping returns an error unless the server responds.
-func (r *Region) Ping(ctx context.Context) error {
-	_, err := r.client.do(ctx, http.MethodGet, "/healthz", nil, nil)
-	return err
 }
 
 // Join adds the host to the region.

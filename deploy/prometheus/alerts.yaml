@@ -33,7 +33,7 @@ groups:
           summary: The server cannot manage the host {{ $labels.name }}. Its VMs are not restarted elsewhere.
           description: Run "freehold describe host {{ $labels.name }}".
       - alert: FreeholdHostCertificate
-        expr: max by (job, name) (freehold_object_unhealthy{kind="Host", reason=~"RenewalFailing|CertificateExpiring"})
+        expr: max by (job, name) (freehold_object_unhealthy{kind="Host", reason="RenewalFailing"})
         for: 1h
         labels: {severity: warning}
         annotations:

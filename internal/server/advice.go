@@ -62,8 +62,7 @@ var advice = map[string]map[string]string{
 		"VersionSkew": skewed,
 		"Draining":    "Free capacity on other hosts, or fix the cause that each VM reports.",
 
-		"RenewalFailing":      "Let the host reach the server's URL, or join it again, before its certificate expires.",
-		"CertificateExpiring": "Let the host reach the server's URL, or join it again, before its certificate expires.",
+		"RenewalFailing": "Let the host reach the server's URL, or join it again, before its certificate expires.",
 	},
 	"VirtualMachine": {
 		"HostUnreachable": "Bring its host back. If it has failover, its message says what else keeps it from moving.",

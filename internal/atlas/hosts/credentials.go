@@ -1,6 +1,7 @@
 package hosts
 
 import (
+	"cmp"
 	"context"
 	"fmt"
 	"slices"
@@ -12,56 +13,39 @@ import (
 	"freehold.dev/freehold/internal/kernel/pki"
 )
 
-// The reasons of the CertificateRenewed condition.
-const (
-	reasonRenewalFailing      = "RenewalFailing"
-	reasonCertificateExpiring = "CertificateExpiring"
-)
+// reasonRenewalFailing is the reason of the CertificateRenewed condition.
+const reasonRenewalFailing = "RenewalFailing"
 
 const (
 	// renewalPatience is how long a host's renewals may fail before it needs attention.
 	renewalPatience = time.Hour
-	// expiryWarningPeriod is how long before the expiry of its certificate a host needs attention. It should
-	// have renewed it five days earlier.
-	expiryWarningPeriod = pki.CertificateValidity/3 - 5*24*time.Hour
 	// failedRenewalInterval is how often a host whose renewal has failed is asked for another.
 	failedRenewalInterval = time.Minute
 	// maxTrusted bounds the CAs that are stored for a host. A host that is well behaved has at most two.
 	maxTrusted = 4
 )
 
-// recordCredentials stores what a host has reported about its credentials, and sets its CertificateRenewed
-// condition. reported is nil if its metald is too old for that.
+// recordCredentials stores what a host has reported about its credentials, which may be nil, and sets its
+// CertificateRenewed condition.
 func recordCredentials(s *atlasv1.HostStatus, reported *metalv1.HostCredentials) {
-	var c atlasv1.HostCredentials
-	expiry := s.Certificate.ExpiresAt
-	if reported != nil {
-		expiry = reported.ExpiresAt // the host may have failed to store the certificate that was issued last
-		c.Issuer = fmt.Sprintf("%.80s", reported.Issuer)
-		c.OldConnections = reported.OldConnections
-		c.RenewalError = fmt.Sprintf("%.500s", reported.RenewalError)
-		for _, ca := range reported.Trusted[:min(len(reported.Trusted), maxTrusted)] {
-			c.Trusted = append(c.Trusted, fmt.Sprintf("%.80s", ca))
-		}
+	reported = cmp.Or(reported, &metalv1.HostCredentials{})
+	c := atlasv1.HostCredentials{
+		Issuer: fmt.Sprintf("%.80s", reported.Issuer), OldConnections: reported.OldConnections, RenewalError: fmt.Sprintf("%.500s", reported.RenewalError),
+	}
+	for _, ca := range reported.Trusted[:min(len(reported.Trusted), maxTrusted)] {
+		c.Trusted = append(c.Trusted, fmt.Sprintf("%.80s", ca))
 	}
 	if c.RenewalError != "" {
-		c.FailingSince = s.Credentials.FailingSince
-		if c.FailingSince.IsZero() {
-			c.FailingSince = time.Now().UTC().Truncate(time.Second)
-		}
+		c.FailingSince = cmp.Or(s.Credentials.FailingSince, time.Now().UTC().Truncate(time.Second))
 	}
 	s.Credentials = c
-
-	consequence := fmt.Sprintf("the host's certificate expires on %s, and the server then loses contact with it", expiry.UTC().Format(time.DateOnly))
-	switch {
-	case c.RenewalError != "" && time.Since(c.FailingSince) >= renewalPatience:
-		atlas.SetCondition(&s.Readiness, atlasv1.ConditionCertificateRenewed, false, reasonRenewalFailing, consequence+"; its renewals fail: "+c.RenewalError)
-	case !expiry.IsZero() && time.Until(expiry) < expiryWarningPeriod:
-		atlas.SetCondition(&s.Readiness, atlasv1.ConditionCertificateRenewed, false, reasonCertificateExpiring,
-			fmt.Sprintf("%s; check that it can reach %s, and see metald's log", consequence, s.Registration.ServerURL))
-	default:
+	if c.RenewalError == "" || time.Since(c.FailingSince) < renewalPatience {
 		atlas.RemoveCondition(&s.Readiness, atlasv1.ConditionCertificateRenewed)
+		return
 	}
+	message := fmt.Sprintf("the host's certificate expires on %s, and the server then loses contact with it; its renewals fail: %s",
+		reported.ExpiresAt.UTC().Format(time.DateOnly), c.RenewalError)
+	atlas.SetCondition(&s.Readiness, atlasv1.ConditionCertificateRenewed, false, reasonRenewalFailing, message)
 }
 
 // renewalFor returns the request that brings a host with the credentials c up to date, and whether it needs one.

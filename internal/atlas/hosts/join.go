@@ -28,8 +28,9 @@ const (
 	// The rate limit for each client. It applies only to requests that fail, because a host shares its
 	// address with its guests.
 	attemptBurst, attemptInterval = 30, 2 * time.Second
-	// minRenewal is the least time by which a renewal extends a certificate.
-	minRenewal = 24 * time.Hour
+	// minRenewal is the least time by which a renewal extends a certificate. Hosts ask every minute.
+	// It is long, because a peer whose clock is behind refuses a new certificate at first.
+	minRenewal = pki.CertificateValidity / 3
 )
 
 type routes struct {

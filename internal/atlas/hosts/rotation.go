@@ -164,8 +164,6 @@ func describePending(host *atlas.Host, rotation *atlasv1.CARotation) atlasv1.Pen
 		p.Message = fmt.Sprintf("it is offline (%s); bring it back, or finish without it with --skip-offline", reason)
 	case reason == reasonSyncFailed:
 		p.Message = "it does not report its status; see metald's log, or stop metald and use --skip-offline"
-	case len(c.Trusted) == 0:
-		p.Message = "it has not reported its credentials yet; if it is Ready and that lasts, upgrade metald on it"
 	case c.RenewalError != "":
 		p.Message = "it cannot renew its certificate: " + c.RenewalError
 	case c.OldConnections > 0 && !rotation.InterruptTransfers:

@@ -360,7 +360,6 @@ func TestExpiringCAIsReported(t *testing.T) {
 func TestFailingRenewalsNeedAttention(t *testing.T) {
 	run(t, func(t *testing.T, _ *fixture) {
 		var host atlasv1.Host
-		host.Status.Certificate.ExpiresAt = newExpiry()
 		credentials := &metalv1.HostCredentials{ExpiresAt: newExpiry()}
 		want := func(reason string) {
 			t.Helper()
@@ -376,14 +375,6 @@ func TestFailingRenewalsNeedAttention(t *testing.T) {
 		pass(renewalPatience)
 		want(reasonRenewalFailing)
 		credentials.RenewalError = ""
-		want("")
-		pass(64 * 24 * time.Hour)
-		want("")
-		pass(24 * time.Hour)
-		want(reasonCertificateExpiring)
-		credentials = nil // an older metald
-		want(reasonCertificateExpiring)
-		host.Status.Certificate.ExpiresAt = newExpiry()
 		want("")
 	})
 }

@@ -37,11 +37,11 @@ type Request struct {
 func (d Dir) Join(ctx context.Context, r Request) (*Membership, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	region, err := metal.NewRegion(r.Registration.ServerURL, r.CAFile, r.Fingerprint, nil)
+	m := &Membership{Name: r.Name, Registration: r.Registration, Fingerprint: r.Fingerprint, CustomCA: r.CAFile != ""}
+	region, err := metal.NewRegion(r.Registration.ServerURL, r.CAFile, r.Fingerprint, func(current string) { m.Fingerprint = current })
 	if err != nil {
 		return nil, err
 	}
-	m := &Membership{Name: r.Name, Registration: r.Registration, Fingerprint: r.Fingerprint, CustomCA: r.CAFile != ""}
 	m.Registration.ServerURL = region.URL.String()
 	old, err := d.Load()
 	if err != nil {

@@ -3,7 +3,6 @@ package membership
 import (
 	"context"
 	"log/slog"
-	"sync"
 	"sync/atomic"
 	"time"
 
@@ -18,8 +17,6 @@ type Keeper struct {
 	requested   chan struct{}
 	// failure is the error of the last renewal, or nil.
 	failure atomic.Pointer[error]
-	// renewing keeps a late response from replacing a newer one.
-	renewing sync.Mutex
 }
 
 // NewKeeper returns a Keeper for credentials, which were loaded from the files in dir.
@@ -27,24 +24,16 @@ func NewKeeper(dir Dir, credentials *pki.Credentials) *Keeper {
 	return &Keeper{dir: dir, credentials: credentials, requested: make(chan struct{}, 1)}
 }
 
-// Run renews the host's certificate until ctx is done: whenever a third of its validity is left, after
-// [Keeper.Renew], and at startup, to detect that the host was removed while it was down.
+// Run renews the host's credentials until ctx is done: at startup, every minute, and after [Keeper.Renew].
 //
-// It also renews while unattended, the time since the server's last poll, is long. That is how a server
-// whose database is older than the host's join learns of the host if no other one mentions it, and how a
-// host catches up with a rotation of the CA that it has missed.
+// It renews sooner while unattended, the time since the server's last poll, is long. That is how a server
+// whose database is older than the host's join learns of the host if no other one mentions it.
 func (k *Keeper) Run(ctx context.Context, logger *slog.Logger, unattended func() time.Duration) error {
-	var running sync.WaitGroup
-	running.Go(func() { k.dir.run(ctx, logger, k.requested, k.renew) })
-	running.Go(func() { announce(ctx, logger, unattended, k.renew) })
-	running.Go(func() { k.dir.followServerKey(ctx) })
-	running.Wait()
+	renewRegularly(ctx, logger, k.requested, unattended, k.renew)
 	return nil
 }
 
 func (k *Keeper) renew(ctx context.Context) error {
-	k.renewing.Lock()
-	defer k.renewing.Unlock()
 	err := k.dir.renew(ctx)
 	k.credentials.Reload() // closes the connections of a CA that was dropped
 	if err != nil {

@@ -63,12 +63,12 @@ func (d Dir) Load() (m *Membership, err error) {
 }
 
 // Connect returns a client for the server that m was joined to.
-func (d Dir) Connect(m *Membership) (*metal.Region, error) {
+func (d Dir) Connect(m *Membership) (*metal.Region, error) { return d.connect(m, nil) }
+
+func (d Dir) connect(m *Membership, onKeyRotation func(fingerprint string)) (*metal.Region, error) {
 	var caFile string
 	if m.CustomCA {
 		caFile = d.path(serverCAFile)
 	}
-	return metal.NewRegion(m.Registration.ServerURL, caFile, m.Fingerprint, func(fingerprint string) {
-		_ = d.repin(m.Fingerprint, fingerprint) // after a failure, the next connection tries again
-	})
+	return metal.NewRegion(m.Registration.ServerURL, caFile, m.Fingerprint, onKeyRotation)
 }

@@ -48,6 +48,8 @@ type server struct {
 	ca           *pki.CA
 	key          string
 	loseResponse bool
+	// issuedAt is the start of the validity of certificates.
+	issuedAt time.Time
 	// others are the CAs to trust besides ca.
 	others pki.Bundle
 	// endorsements is sent to hosts. proof is the last one that a host has sent.
@@ -55,7 +57,7 @@ type server struct {
 }
 
 func newServer(t *testing.T) *server {
-	s := &server{}
+	s := &server{issuedAt: time.Now()}
 	s.replaceCA(t)
 	s.Server = httptest.NewUnstartedServer(s)
 	s.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
@@ -93,7 +95,7 @@ func (s *server) ServeHTTP(w http.ResponseWriter, r *http.Request) {
 		s.loseResponse = false
 		panic(http.ErrAbortHandler)
 	}
-	certificate, _ := s.ca.Sign(csr.PublicKey, pki.Subject{Name: csr.Name, Role: pki.Node}, time.Now())
+	certificate, _ := s.ca.Sign(csr.PublicKey, pki.Subject{Name: csr.Name, Role: pki.Node}, s.issuedAt)
 	cas := append(pki.Bundle{s.ca.X509()}, s.others...)
 	_ = json.NewEncoder(w).Encode(atlasv1.Certificates{Certificate: string(certificate), CA: string(cas.PEM()), Endorsements: s.endorsements})
 }
@@ -189,6 +191,11 @@ func TestRenewReplacesOnlyAValidCertificate(t *testing.T) {
 	check(t, err)
 	first, _ := os.ReadFile(d.Files().Certificate)
 	check(t, d.renew(t.Context()))
+	if same, _ := os.ReadFile(d.Files().Certificate); !bytes.Equal(first, same) {
+		t.Error("an equivalent certificate was written")
+	}
+	s.set(func() { s.issuedAt = s.issuedAt.Add(time.Minute) })
+	check(t, d.renew(t.Context()))
 	second, _ := os.ReadFile(d.Files().Certificate)
 	s.replaceCA(t)
 	wantError(t, d.renew(t.Context()), "not signed by the regional CA")
@@ -202,63 +209,41 @@ func TestRenewReplacesOnlyAValidCertificate(t *testing.T) {
 }
 
 func TestRenewalSchedule(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		d, start := Dir(t.TempDir()), time.Now()
-		ca, err := pki.NewCA("region", start)
-		check(t, err)
-		down := errors.New("connection refused")
-		removed := &metal.Error{StatusCode: http.StatusForbidden}
-		removed.Code = "Forbidden"
-		results := []error{nil, down, down, removed, nil, nil}
-		var (
-			times []time.Duration
-			logs  bytes.Buffer
-		)
-		ctx, cancel := context.WithCancel(t.Context())
-		defer cancel()
-		d.run(ctx, slog.New(slog.NewTextHandler(&logs, nil)), nil, func(context.Context) error {
-			if times = append(times, time.Since(start)); len(times) == len(results) {
-				cancel()
-			}
-			if err := results[len(times)-1]; err != nil {
-				return err
-			}
-			pair, err := ca.Issue(pki.Subject{Name: "h1", Role: pki.Node}, time.Now())
-			check(t, err)
-			return os.WriteFile(d.Files().Certificate, pair.Certificate, 0o600)
+	down := errors.New("connection refused")
+	removed := &metal.Error{StatusCode: http.StatusForbidden}
+	removed.Code = "Forbidden"
+	for name, test := range map[string]struct {
+		unattended time.Duration
+		results    []error
+		seconds    []int
+		logLines   int
+	}{
+		"polled, perhaps with a leaked CA": {0, []error{nil, nil, nil}, []int{0, 60, 120}, 0},
+		"not polled":                       {time.Minute, []error{nil, nil, nil}, []int{0, 20, 40}, 0},
+		"the server is down":               {0, []error{down, down, nil, nil}, []int{0, 20, 40, 100}, 2},
+		"removed":                          {time.Minute, []error{removed, removed, nil}, []int{0, 3600, 7200}, 2},
+	} {
+		t.Run(name, func(t *testing.T) {
+			bubble.Test(t, func(t *testing.T) {
+				var (
+					start   = time.Now()
+					seconds []int
+					logs    bytes.Buffer
+				)
+				ctx, cancel := context.WithCancel(t.Context())
+				defer cancel()
+				unattended := func() time.Duration { return test.unattended }
+				renewRegularly(ctx, slog.New(slog.NewTextHandler(&logs, nil)), nil, unattended, func(context.Context) error {
+					seconds = append(seconds, int(time.Since(start).Seconds()))
+					if len(seconds) == len(test.results) {
+						cancel()
+					}
+					return test.results[len(seconds)-1]
+				})
+				if !slices.Equal(seconds, test.seconds) || strings.Count(logs.String(), "\n") != test.logLines {
+					t.Errorf("attempts after %v seconds, want %v; log:\n%s", seconds, test.seconds, &logs)
+				}
+			})
 		})
-		const due = 60 * 24 * time.Hour
-		recovered := due + 15*time.Second + time.Hour
-		if want := []time.Duration{0, due, due + 5*time.Second, due + 15*time.Second, recovered, recovered + due}; !slices.Equal(times, want) {
-			t.Errorf("attempts at %v, want %v", times, want)
-		}
-		if strings.Count(logs.String(), "was removed from its region") != 1 {
-			t.Errorf("log:\n%s", &logs)
-		}
-	})
-}
-
-func TestUnattendedHostAnnouncesItself(t *testing.T) {
-	bubble.Test(t, func(t *testing.T) {
-		var (
-			start = time.Now()
-			times []time.Duration
-			logs  bytes.Buffer
-		)
-		unknown := &metal.Error{StatusCode: http.StatusConflict}
-		unknown.Code = "Conflict"
-		ctx, cancel := context.WithTimeout(t.Context(), 110*time.Second)
-		defer cancel()
-		sinceLastPoll := func() time.Duration { return max(time.Since(start)-time.Minute, 0) }
-		announce(ctx, slog.New(slog.NewTextHandler(&logs, nil)), sinceLastPoll, func(context.Context) error {
-			times = append(times, time.Since(start))
-			return unknown
-		})
-		if want := []time.Duration{80 * time.Second, 100 * time.Second}; !slices.Equal(times, want) {
-			t.Errorf("attempts at %v, want %v", times, want)
-		}
-		if strings.Count(logs.String(), "does not manage this host") != 1 {
-			t.Errorf("log:\n%s", &logs)
-		}
-	})
+	}
 }

@@ -1,32 +1,10 @@
 package membership
 
 import (
-	"context"
 	"crypto/tls"
-	"time"
 
 	"freehold.dev/freehold/client/metal"
 )
-
-// keyCheckInterval is how long a host can still trust a TLS key that the server has rotated.
-const keyCheckInterval = time.Minute
-
-// followServerKey connects to the server regularly until ctx is done, in order to notice a new TLS key.
-// The host's other connections to the server can be weeks apart.
-func (d Dir) followServerKey(ctx context.Context) {
-	for {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(keyCheckInterval):
-		}
-		if region := d.connectPinned(); region != nil {
-			call, cancel := context.WithTimeout(ctx, requestTimeout)
-			_ = region.Ping(call) // renewals report an unreachable server
-			cancel()
-		}
-	}
-}
 
 // connectPinned returns a client with the stored fingerprint, or nil if none can be read.
 func (d Dir) connectPinned() *metal.Region {

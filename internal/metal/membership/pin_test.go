@@ -18,7 +18,7 @@ func TestRotatedServerKeyReplacesThePin(t *testing.T) {
 		check(t, err)
 		pair, err := certificate.Config().GetCertificate(nil)
 		check(t, err)
-		s := httptest.NewUnstartedServer(http.HandlerFunc(func(http.ResponseWriter, *http.Request) {}))
+		s := httptest.NewUnstartedServer(http.HandlerFunc(http.NotFound))
 		s.Config.ErrorLog = slog.NewLogLogger(slog.DiscardHandler, slog.LevelError)
 		s.TLS = &tls.Config{Certificates: []tls.Certificate{*pair}}
 		s.StartTLS()
@@ -33,7 +33,7 @@ func TestRotatedServerKeyReplacesThePin(t *testing.T) {
 	check(t, pki.SetServingKey(keys, key))
 	current, newFingerprint := start()
 
-	d, m := Dir(t.TempDir()), &Membership{Fingerprint: oldFingerprint}
+	d, m := Dir(t.TempDir()), &Membership{Name: "h1", Fingerprint: oldFingerprint}
 	m.Registration.ServerURL = current.URL
 	check(t, d.saveRecord(m))
 	downloads := &http.Client{Transport: &http.Transport{TLSClientConfig: d.ServerTLS(d.connectPinned()), DisableKeepAlives: true}}
@@ -45,7 +45,9 @@ func TestRotatedServerKeyReplacesThePin(t *testing.T) {
 		t.Fatal("the pinned key is not trusted")
 	}
 
-	check(t, d.connectPinned().Ping(t.Context()))
+	_, err = d.ensureKey()
+	check(t, err)
+	wantError(t, d.renew(t.Context()), "request a certificate") // the handshake is enough
 	if m, err := d.Load(); err != nil || m.Fingerprint != newFingerprint {
 		t.Errorf("the membership is %+v, %v", m, err)
 	}

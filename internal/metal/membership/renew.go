@@ -5,95 +5,78 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"net"
 	"os"
+	"slices"
+	"sync/atomic"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client/metal"
 	"freehold.dev/freehold/internal/kernel/pki"
-	"freehold.dev/freehold/internal/kernel/retry"
 )
 
 const (
-	// checkInterval bounds every wait, because timers do not follow changes of the clock.
-	checkInterval = time.Hour
-	firstRetry    = 5 * time.Second
-	// announceInterval is how long the server may ignore a host before the host calls it.
-	announceInterval = 20 * time.Second
+	// renewInterval is how long a host can still trust a TLS key or a CA that the server has replaced. It must not
+	// depend on the server's polls, which the holder of the old CA can imitate.
+	renewInterval = time.Minute
+	// retryInterval applies after a failure, and while the server does not poll the host.
+	retryInterval = 20 * time.Second
+	// quietInterval is how often a lasting failure is logged, and a removed host tries again.
+	quietInterval = time.Hour
 )
 
-// announce calls renew regularly while the host is unattended. It logs a lasting failure once an hour.
-func announce(ctx context.Context, logger *slog.Logger, unattended func() time.Duration, renew func(context.Context) error) {
+// renewRegularly calls renew at once, then at the intervals above and on request, until ctx is done.
+func renewRegularly(ctx context.Context, logger *slog.Logger, requested <-chan struct{}, unattended func() time.Duration, renew func(context.Context) error) {
 	var (
 		loggedCode string
 		loggedAt   time.Time
 	)
-	for wait := announceInterval; ; {
-		select {
-		case <-ctx.Done():
-			return
-		case <-time.After(wait):
-		}
-		wait = announceInterval
-		if unattended() < announceInterval {
-			continue
-		}
+	for ctx.Err() == nil {
 		err := renew(ctx)
 		code := metal.ErrorCode(err)
-		if code == "Forbidden" {
-			wait = checkInterval
-		}
-		isNew := code != loggedCode || time.Since(loggedAt) >= checkInterval
-		if err != nil && isNew && ctx.Err() == nil {
-			logger.WarnContext(ctx, "the server does not manage this host; its VMs keep running", "error", err)
+		alreadyLogged := code == loggedCode && time.Since(loggedAt) < quietInterval
+		switch {
+		case ctx.Err() != nil:
+			return
+		case err == nil && !loggedAt.IsZero():
+			logger.InfoContext(ctx, "renewed the host certificate")
+			loggedAt = time.Time{}
+		case err == nil || alreadyLogged:
+		case code == "Forbidden":
+			logger.ErrorContext(ctx, `this host was removed from its region; its VMs keep running; `+
+				`to add it again, run "metald join" with a new token`, "error", err)
+			loggedCode, loggedAt = code, time.Now()
+		default:
+			logger.WarnContext(ctx, "failed to renew the host certificate; its VMs keep running; will retry", "error", err)
 			loggedCode, loggedAt = code, time.Now()
 		}
+		awaitRenewal(ctx, requested, unattended, err)
 	}
 }
 
-func (d Dir) run(ctx context.Context, logger *slog.Logger, requested <-chan struct{}, renew func(context.Context) error) {
-	backoff := retry.NewBackOff(firstRetry, checkInterval)
-	for pending := true; ; {
-		wait := checkInterval
-		if pending || d.isDue() {
-			err := renew(ctx)
-			pending = err != nil
-			switch {
-			case ctx.Err() != nil:
-				return
-			case err == nil:
-				backoff.Reset()
-				logger.InfoContext(ctx, "renewed the host certificate")
-			case metal.ErrorCode(err) == "Forbidden":
-				logger.ErrorContext(ctx, `this host was removed from its region; its VMs keep running; `+
-					`to add it again, run "metald join" with a new token`, "error", err)
-			default:
-				wait = backoff.NextBackOff()
-				logger.WarnContext(ctx, "failed to renew the host certificate", "error", err, "retry_in", wait.String())
-			}
-		}
+// awaitRenewal returns when the next renewal is due, or ctx is done. last is the result of the previous one.
+func awaitRenewal(ctx context.Context, requested <-chan struct{}, unattended func() time.Duration, last error) {
+	interval := retryInterval
+	if metal.ErrorCode(last) == "Forbidden" {
+		interval = quietInterval
+	}
+	for waited := interval; ; waited += interval {
 		select {
 		case <-ctx.Done():
 			return
-		case <-time.After(wait):
 		case <-requested:
-			pending = true
+			return
+		case <-time.After(interval):
+		}
+		if last != nil || waited >= renewInterval || unattended() >= retryInterval {
+			return
 		}
 	}
 }
 
-// isDue reports whether the certificate is unreadable or has at most a third of its validity left.
-func (d Dir) isDue() bool {
-	data, err := os.ReadFile(d.Files().Certificate)
-	if err != nil {
-		return true
-	}
-	c, err := pki.ParseCertificate(data)
-	return err != nil || time.Until(c.NotAfter) <= c.NotAfter.Sub(c.NotBefore)/3
-}
-
-// renew replaces the certificate, and the CAs if the server is rotating them. It reads the membership anew,
-// because the host may have joined again.
+// renew brings the certificate, the CAs and the pinned key of the server up to date. It reads the membership
+// anew, because the host may have joined again.
 func (d Dir) renew(ctx context.Context) error {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
@@ -104,7 +87,8 @@ func (d Dir) renew(ctx context.Context) error {
 	if m == nil {
 		return errors.New(d.RecordPath() + " was deleted")
 	}
-	region, err := d.Connect(m)
+	var newPin atomic.Pointer[string] // the handshake can outlast the request
+	region, err := d.connect(m, func(fingerprint string) { newPin.Store(&fingerprint) })
 	if err != nil {
 		return fmt.Errorf("configure the connection to the server: %w", err)
 	}
@@ -119,6 +103,11 @@ func (d Dir) renew(ctx context.Context) error {
 	current, _ := os.ReadFile(d.Files().Certificate) // a server that knows the host does not need it
 	request := atlasv1.RenewRequest{CSR: string(csr), Certificate: string(current), APIPort: m.Registration.APIPort}
 	issued, err := region.Renew(ctx, request)
+	if fingerprint := newPin.Load(); fingerprint != nil {
+		if err := d.repin(m.Fingerprint, *fingerprint); err != nil {
+			return fmt.Errorf("pin the server's new TLS key: %w", err)
+		}
+	}
 	if err != nil {
 		return fmt.Errorf("request a certificate: %w", err)
 	}
@@ -142,5 +131,21 @@ func (d Dir) renew(ctx context.Context) error {
 	if err := trusted.checkClock(offered); err != nil {
 		return err
 	}
+	if isEquivalent(current, []byte(issued.Certificate), offered.cas) {
+		return d.saveCredentials(offered, string(current))
+	}
 	return d.saveCredentials(offered, issued.Certificate)
+}
+
+// isEquivalent reports whether the PEM certificate issued adds nothing to current. The server extends
+// a certificate only once a month, so most renewals need not write to the disk.
+func isEquivalent(current, issued []byte, cas pki.Bundle) bool {
+	a, errA := pki.ParseCertificate(current)
+	b, errB := pki.ParseCertificate(issued)
+	if errA != nil || errB != nil {
+		return false
+	}
+	sameHolder := a.Subject.CommonName == b.Subject.CommonName && pki.Fingerprint(a) == pki.Fingerprint(b)
+	sameAddress := slices.EqualFunc(a.IPAddresses, b.IPAddresses, net.IP.Equal)
+	return sameHolder && sameAddress && a.NotAfter.Equal(b.NotAfter) && cas.IssuerOf(a) == cas.IssuerOf(b)
 }
