@@ -48,6 +48,11 @@ func recordCredentials(s *atlasv1.HostStatus, reported *metalv1.HostCredentials)
 	atlas.SetCondition(&s.Readiness, atlasv1.ConditionCertificateRenewed, false, reasonRenewalFailing, message)
 }
 
+// hasDroppedCA reports whether a host no longer trusts the oldest CA in its stored credentials.
+func hasDroppedCA(stored atlasv1.HostCredentials, reported *metalv1.HostCredentials) bool {
+	return reported != nil && len(stored.Trusted) > 0 && !slices.Contains(reported.Trusted, stored.Trusted[0])
+}
+
 // renewalFor returns the request that brings a host with the credentials c up to date, and whether it needs one.
 func (a *authorities) renewalFor(c *metalv1.HostCredentials) (request metalv1.CredentialsRenewal, needed bool) {
 	mayLinger := a.Rotation.InProgress() && !a.Rotation.InterruptTransfers

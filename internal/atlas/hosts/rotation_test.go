@@ -42,6 +42,8 @@ type holder struct {
 	metalv1.HostCredentials
 	issued           atlasv1.Certificates
 	offline, blocked bool
+	// configuredUnder has the CAs that the host trusted when it last got its peers and keys.
+	configuredUnder []string
 }
 
 func (h *holder) adopt(issued atlasv1.Certificates) {
@@ -127,6 +129,9 @@ func (r *certified) roundTrip(name string, req *http.Request) (*http.Response, e
 		return resp, err
 	}
 	defer resp.Body.Close()
+	if req.URL.Path == "/v1/sync" {
+		r.edit(name, func(h *holder) { h.configuredUnder = h.Trusted })
+	}
 	report := decode[metalv1.HostReport](must(io.ReadAll(resp.Body)))
 	report.Credentials = &h.HostCredentials
 	_, _ = response.Write(must(json.Marshal(report)))
@@ -198,6 +203,9 @@ func (r *certified) wantRotated(old string) {
 	for name, h := range r.hosts {
 		if ca.Fingerprint == old || h.Issuer != ca.Fingerprint || len(h.Trusted) != 1 {
 			r.t.Errorf("host %s has %+v; the CA was %s and is %s", name, h.HostCredentials, old, ca.Fingerprint)
+		}
+		if !slices.Equal(h.configuredUnder, h.Trusted) {
+			r.t.Errorf("host %s keeps a configuration that the holder of the old CA may have sent", name)
 		}
 	}
 	if len(r.refusals) > 0 || len(ca.Pending) > 0 {

@@ -124,6 +124,9 @@ func (x *session) exchange(ctx context.Context, send bool) time.Duration {
 			report.VirtualMachines, report.Volumes = nil, nil
 			unknown = x.host.Status.UnknownVMs
 		}
+		if hasDroppedCA(x.host.Status.Credentials, report.Credentials) {
+			x.resendAt = time.Time{} // the holder of that CA may have replaced the host's peers and keys
+		}
 		x.table.observeLinks(x.host, report, time.Now())
 		x.record(ctx, unknown, reported(report, x.meshCondition(report)))
 		x.table.observe(x.name, report.VirtualMachines)
