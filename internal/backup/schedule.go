@@ -33,8 +33,9 @@ type ScheduleConfig struct {
 	// that a server that has lost its data does not delete the backups that it needs.
 	Installation string
 	Interval     time.Duration
-	// NotBefore makes a backup due at once if the newest is older, as after the rotation of a key.
-	NotBefore time.Time
+	// RotatedAt, if set, returns when a key was last rotated. A backup is due at once if the newest is older.
+	// It is called every [MinInterval].
+	RotatedAt func() time.Time
 	// Keep is the number of backups to retain, at least 1.
 	Keep int
 	// Take writes a backup to a temporary file and calls upload with it.
@@ -87,12 +88,36 @@ func (s *Schedule) Run(ctx context.Context) error {
 		} else {
 			s.report("newest is "+s.key(newest), nil)
 		}
-		select {
-		case <-ctx.Done():
+		if !s.await(ctx, delay, newest) {
 			return nil
-		case <-time.After(delay):
 		}
 	}
+}
+
+// await waits for delay, or until a rotation has outdated the newest backup. It returns false once ctx is done.
+func (s *Schedule) await(ctx context.Context, delay time.Duration, newest time.Time) bool {
+	for due := time.After(delay); ; {
+		select {
+		case <-ctx.Done():
+			return false
+		case <-due:
+			return true
+		case <-time.After(MinInterval):
+		}
+		if s.predatesRotation(newest) {
+			return true
+		}
+	}
+}
+
+// predatesRotation reports whether a key was rotated after a backup. It ignores a rotation in the future,
+// due to a wrong clock; otherwise a backup every minute would displace all older ones.
+func (s *Schedule) predatesRotation(backup time.Time) bool {
+	if s.config.RotatedAt == nil {
+		return false
+	}
+	at := s.config.RotatedAt()
+	return backup.Before(at) && !at.After(time.Now())
 }
 
 // reconcile takes a backup if one is due, and deletes old ones. It returns the time of the newest.
@@ -116,7 +141,7 @@ func (s *Schedule) reconcile(ctx context.Context) (newest time.Time, err error) 
 		}
 	}
 	s.lastSuccess.WithLabelValues().Set(float64(max(newest.Unix(), 0)))
-	if !now.Before(newest.Add(s.config.Interval)) || newest.Before(s.config.NotBefore) {
+	if !now.Before(newest.Add(s.config.Interval)) || s.predatesRotation(newest) {
 		key := s.key(now)
 		if err := s.config.Take(ctx, func(file string) error { return s.upload(ctx, key, file) }); err != nil {
 			return newest, fmt.Errorf("take backup %s: %w", key, err)

@@ -79,11 +79,12 @@ func TestRotationMakesABackupDue(t *testing.T) {
 		blobs := blob.Dir(t.TempDir())
 		run := func(rotatedAt time.Time, want int) {
 			t.Helper()
-			ctx, stop := context.WithTimeout(t.Context(), time.Minute)
+			ctx, stop := context.WithTimeout(t.Context(), 10*time.Minute)
 			defer stop()
 			backup.NewSchedule(backup.ScheduleConfig{
-				Blobs: blobs, Interval: time.Hour, Keep: 5, NotBefore: rotatedAt, Logger: slog.New(slog.DiscardHandler), Registry: prometheus.NewRegistry(),
-				Take: func(_ context.Context, upload func(string) error) error { return upload(os.DevNull) },
+				Blobs: blobs, Interval: 24 * time.Hour, Keep: 50, Logger: slog.New(slog.DiscardHandler), Registry: prometheus.NewRegistry(),
+				RotatedAt: func() time.Time { return rotatedAt },
+				Take:      func(_ context.Context, upload func(string) error) error { return upload(os.DevNull) },
 			}).Run(ctx)
 			if keys, err := blobs.List(t.Context(), "backups"); err != nil || len(keys) != want {
 				t.Errorf("got %v, %v; want %d backups", keys, err, want)
@@ -93,5 +94,7 @@ func TestRotationMakesABackupDue(t *testing.T) {
 		rotatedAt := time.Now()
 		run(rotatedAt, 2)
 		run(rotatedAt, 2)
+		run(time.Now().Add(90*time.Second), 3) // while the server runs
+		run(time.Now().Add(time.Hour), 3)      // a wrong clock
 	})
 }

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"os"
 	"path/filepath"
+	"slices"
 	"time"
 
 	"freehold.dev/freehold/internal/backup"
@@ -47,7 +48,9 @@ func (s *Server) buildBackups(ctx context.Context) error {
 	}
 	schedule := backup.NewSchedule(backup.ScheduleConfig{
 		Blobs: blobs, Installation: installation, Interval: c.BackupInterval, Keep: c.BackupKeep, Logger: s.Logger, Registry: s.metrics,
-		NotBefore: rotatedAt,
+		RotatedAt: func() time.Time {
+			return slices.MaxFunc([]time.Time{rotatedAt, s.atlas.ca.RotatedAt()}, time.Time.Compare)
+		},
 		Take: func(ctx context.Context, upload func(file string) error) error {
 			// The name is fixed, so that crashes cannot accumulate files.
 			staging := c.Data.Join("backup.tmp")

@@ -74,6 +74,14 @@ func (c *CA) Ensure(ctx context.Context) error {
 	return err
 }
 
+// RotatedAt returns when the latest rotation completed, or the zero time if it has not. It reads only the cache.
+func (c *CA) RotatedAt() time.Time {
+	if a := c.loaded.Load(); a != nil && a.Rotation != nil {
+		return a.Rotation.CompletedAt
+	}
+	return time.Time{}
+}
+
 // load is like refresh, but prefers the cache.
 func (c *CA) load(ctx context.Context) (*authorities, error) {
 	if a := c.loaded.Load(); a != nil {
