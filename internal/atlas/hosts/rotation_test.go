@@ -349,14 +349,19 @@ func TestRestoredServerLearnsThatItsCAWasReplaced(t *testing.T) {
 }
 
 func TestExpiringCAIsReported(t *testing.T) {
-	run(t, func(_ *testing.T, f *fixture) {
+	run(t, func(t *testing.T, f *fixture) {
 		r := &certified{fixture: f}
-		r.wantWarning("")
-		pass(pki.CAValidity - caWarningPeriod - time.Hour)
+		expireIn := func(d time.Duration) {
+			must(r.ca.edit(t.Context(), func(_ store.Reader, a *authorities) (err error) {
+				a.Pair, err = must(pki.NewCA("old", time.Now().Add(d-pki.CAValidity))).PEM()
+				return err
+			}))
+		}
+		expireIn(caWarningPeriod + time.Hour)
 		r.wantWarning("")
 		pass(2 * time.Hour)
 		r.wantWarning("expires on")
-		pass(caWarningPeriod)
+		expireIn(-time.Hour)
 		r.wantWarning("expired on")
 		r.boot()
 		r.rotate(atlasv1.CARotationOptions{})
