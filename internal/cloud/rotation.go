@@ -58,6 +58,21 @@ func CancelRotation(t *Tenant, now time.Time) error {
 	return nil
 }
 
+// LastRotation returns the time from which backups have the rotated secrets of all the tenants. It returns
+// the zero time while any rotation is active, so that a backup for each tenant does not displace all older ones.
+func LastRotation(tenants []*Tenant) (last time.Time) {
+	for _, t := range tenants {
+		r := t.Status.Rotation
+		if r.Active() {
+			return time.Time{}
+		}
+		if r != nil && r.Phase == cloudv1.RotationComplete && !r.FinishedAt.Before(last) {
+			last = r.FinishedAt.Add(time.Second) // FinishedAt is rounded down.
+		}
+	}
+	return last
+}
+
 // AdoptRemedy returns the hint for a tenant whose cluster has other credentials than the server.
 func AdoptRemedy(tenant string) string {
 	return fmt.Sprintf(`run "freehold rotate tenant %s --adopt"`, tenant)

@@ -10,6 +10,7 @@ import (
 	"time"
 
 	"freehold.dev/freehold/internal/backup"
+	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/kernel/secrets"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -49,7 +50,7 @@ func (s *Server) buildBackups(ctx context.Context) error {
 	schedule := backup.NewSchedule(backup.ScheduleConfig{
 		Blobs: blobs, Installation: installation, Interval: c.BackupInterval, Keep: c.BackupKeep, Logger: s.Logger, Registry: s.metrics,
 		RotatedAt: func() time.Time {
-			return slices.MaxFunc([]time.Time{rotatedAt, s.atlas.ca.RotatedAt()}, time.Time.Compare)
+			return slices.MaxFunc([]time.Time{rotatedAt, s.atlas.ca.RotatedAt(), s.tenantsRotatedAt(ctx)}, time.Time.Compare)
 		},
 		Take: func(ctx context.Context, upload func(file string) error) error {
 			// The name is fixed, so that crashes cannot accumulate files.
@@ -68,4 +69,19 @@ func (s *Server) buildBackups(ctx context.Context) error {
 	s.addHealthCheck("backups", schedule.Health)
 	s.workers = append(s.workers, schedule.Run)
 	return nil
+}
+
+// tenantsRotatedAt returns [cloud.LastRotation] for all tenants, or the zero time if they cannot be read.
+func (s *Server) tenantsRotatedAt(ctx context.Context) (at time.Time) {
+	ctx, cancel := context.WithTimeout(context.WithoutCancel(ctx), 10*time.Second)
+	defer cancel()
+	err := s.Store.View(ctx, func(r store.Reader) error {
+		tenants, _, err := cloud.Tenants.List(r, store.Query{})
+		at = cloud.LastRotation(tenants)
+		return err
+	})
+	if err != nil {
+		s.Logger.WarnContext(ctx, "cannot check whether a tenant's rotation calls for a backup", "error", err)
+	}
+	return at
 }
