@@ -11,6 +11,8 @@ import { expect, test as base } from "./fixtures.js";
 
 // Another address makes the provider another site, as it is in production.
 const host = "127.0.0.2";
+// Glewlwyd does not undo the encoding that RFC 6749 requires in the Authorization header. It therefore refuses this
+// secret there, and the server must then send it in the form.
 const secret = "s3cret +/%&:";
 const password = "a password";
 const groups = { ada: ["staff", "ops"], grace: ["dev"], eve: [] };
@@ -81,8 +83,8 @@ async function configure(url, issuer, redirect) {
   users.parameters["data-format"].groups = { multiple: true, read: true, write: true };
   await call("PUT", "mod/user/database", users);
   await call("PUT", "mod/user/database/reset");
-  const { privateKey, publicKey } = generateKeyPairSync("ec", {
-    namedCurve: "P-256",
+  const { privateKey, publicKey } = generateKeyPairSync("rsa", {
+    modulusLength: 2048,
     privateKeyEncoding: { type: "pkcs8", format: "pem" },
     publicKeyEncoding: { type: "spki", format: "pem" },
   });
@@ -92,10 +94,11 @@ async function configure(url, issuer, redirect) {
     display_name: "OpenID Connect",
     parameters: {
       iss: issuer,
-      "jwt-type": "ecdsa",
+      "jwt-type": "rsa",
       "jwt-key-size": "256",
       key: privateKey,
       cert: publicKey,
+      "access-token-duration": 3600, // without it, Glewlwyd's user info endpoint refuses every token
       "auth-type-code-enabled": true,
       "auth-type-refresh-enabled": true,
       "pkce-allowed": true,
@@ -120,7 +123,7 @@ async function configure(url, issuer, redirect) {
     name: "Freehold",
     confidential: true,
     client_secret: secret,
-    token_endpoint_auth_method: ["client_secret_basic"],
+    token_endpoint_auth_method: ["client_secret_basic", "client_secret_post"],
   });
 }
 
@@ -158,13 +161,11 @@ const test = base.extend({
 
 test.use({ flags: "--machines 0" });
 
-/** Logs in at the provider for the first time, which includes granting the client access. */
+/** Logs in at the provider, which asks for no consent because "openid" is its only scope. */
 async function signIn(page, name) {
   await page.getByPlaceholder("Your username").fill(name);
   await page.getByPlaceholder("Your password").fill(password);
   await page.getByRole("button", { name: "OK" }).click();
-  await page.getByRole("checkbox").check();
-  await page.getByRole("button", { name: "Grant access" }).click();
   await page.getByRole("button", { name: "Continue" }).click();
 }
 
