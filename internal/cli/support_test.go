@@ -4,9 +4,11 @@ import (
 	"archive/tar"
 	"bytes"
 	"compress/gzip"
+	"context"
 	"encoding/base64"
 	"encoding/json"
 	"errors"
+	"fmt"
 	"io"
 	"maps"
 	"net/http"
@@ -30,6 +32,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/ceph"
 	"freehold.dev/freehold/internal/kernel/resource"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/notify/delivery"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
 	"freehold.dev/freehold/internal/testkit"
@@ -123,7 +126,15 @@ func withEverything(t *testing.T, edit func(*server.Config), test func(*testing.
 
 func TestSupportBundleOmitsSecrets(t *testing.T) {
 	rootKey := base64.StdEncoding.EncodeToString([]byte("\x8f\x01 a root key of exactly 32 bytes"[:32]))
-	withEverything(t, func(c *server.Config) { c.RootKey = rootKey }, func(t *testing.T, s *shell, hosts map[string]*atlastest.Host) {
+	const channelKey = "xoxb-1234567890-Zq81LmW0pXv7Tn42KdEs"
+	configure := func(c *server.Config) {
+		c.RootKey = rootKey
+		c.LogLevel = "warn"
+		c.Hooks.Notify = func(_ context.Context, url string, _ delivery.Message) error {
+			return fmt.Errorf("it went wrong with %s and %s", url, channelKey) // unlike delivery.Send, which redacts its errors
+		}
+	}
+	withEverything(t, configure, func(t *testing.T, s *shell, hosts map[string]*atlastest.Host) {
 		manifests, err := os.ReadFile(filepath.Join(testdata, "secrets.yaml"))
 		must(t, err)
 		// The API returns these to an administrator. They look like ordinary words, so their shape does not protect them.
@@ -140,7 +151,8 @@ func TestSupportBundleOmitsSecrets(t *testing.T) {
 
 		// The API never returns these, so the command cannot know them.
 		keys := []string{
-			rootKey, atlastest.CephKey, s.server.Token, "wJalrXUtnFEMI/K7MDENG/bPxRfiCY",
+			rootKey, atlastest.CephKey, s.server.Token, "wJalrXUtnFEMI/K7MDENG/bPxRfiCY", channelKey,
+			"k3v9qa.w81hd0zp5mc7x2rb", // a Talos or Kubernetes bootstrap token
 			strings.TrimSpace(s.okLine("create token ci")),
 			s.okLine("create host-token h3 -o jsonpath={.status.token}"),
 			s.okLine("create node-token fleet -o jsonpath={.status.token}"),
@@ -149,7 +161,11 @@ func TestSupportBundleOmitsSecrets(t *testing.T) {
 		for i := range keys {
 			keys[i] = strings.TrimSpace(keys[i])
 		}
-		unquoted := []string{servertest.Password, "hidden-password", "hidden-stream-secret", "former-value", "database-password", "printed-password"}
+		// These reach the command only with a label, in a URL, or in a field that it omits.
+		labeled := []string{"former-value", "database-password", "printed-password", "hidden-topic", "mistyped-password"}
+		unquoted := append([]string{servertest.Password, "hidden-password", "hidden-stream-secret"}, labeled...)
+		s.stdin = servertest.Password
+		s.fails("login", s.server.URL, "--username", "mistyped-password", "--password-stdin")
 
 		// Every message and log quotes all of them, also in base64.
 		var quotes []string
@@ -177,6 +193,8 @@ func TestSupportBundleOmitsSecrets(t *testing.T) {
 			{Source: "agent", Text: quote}, {Source: "stdout", Text: "customer data " + quote},
 		}})
 
+		<-time.After(10 * time.Minute) // until a notification has failed
+
 		var received testkit.Buffer
 		s.server.Intercept(func(w http.ResponseWriter, r *http.Request, next http.Handler) {
 			if stub := s.stubs[r.Method+" "+r.URL.Path]; stub != nil {
@@ -189,7 +207,7 @@ func TestSupportBundleOmitsSecrets(t *testing.T) {
 		s.okLine("support-bundle workloads.tar.gz --workload-logs")
 
 		// The same search finds the secrets before they are filtered.
-		for _, secret := range slices.Concat(readable, keys, []string{"former-value", "database-password", "printed-password"}) {
+		for _, secret := range slices.Concat(readable, keys, labeled) {
 			if !reveals(received.String(), secret) || !reveals(base64.StdEncoding.EncodeToString([]byte("ab"+secret+"c")), secret) {
 				t.Errorf("the command did not receive %q, so its absence proves nothing", secret)
 			}
@@ -208,7 +226,7 @@ func TestSupportBundleOmitsSecrets(t *testing.T) {
 		for _, name := range []string{
 			"attention.json", "events.json", "objects/tenants.json", "objects/applies.json", "objects/machines.json", "objects/streams.json",
 			"logs/server.log", "logs/hosts/h1.log", "logs/applies/prod.log", "logs/machines/prod_" + worker + ".log",
-			"logs/streams/edge_leaky.log", "logs/files/1_old.log",
+			"logs/streams/edge_leaky.log", "logs/files/1_old.log", "objects/notification-channels.json",
 		} {
 			if !strings.Contains(files[name], "it went wrong") {
 				t.Errorf("%s lacks the error; the files are %v\n%s", name, slices.Sorted(maps.Keys(files)), files[name])
@@ -216,6 +234,7 @@ func TestSupportBundleOmitsSecrets(t *testing.T) {
 		}
 		want(t, files["missing.txt"])
 		has(t, files["versions.json"], `"name": "h2"`, `"name": "edge"`, `"version": "1.0.0"`, `"version": "v1"`)
+		has(t, files["region-ca.json"], `"expiresAt"`)
 		has(t, files["status.json"], `"name": "store"`)
 		has(t, files["objects/gadgets.json"], `"type": "Ready"`)
 		has(t, files["objects/virtual-machines.json"], `"image": "debian"`, `"memoryMiB"`, `"userData": "[omitted]"`)

@@ -8,6 +8,7 @@ import (
 	"time"
 
 	"k8s.io/apimachinery/pkg/util/sets"
+	"sigs.k8s.io/yaml"
 )
 
 func fieldSet(names string) sets.Set[string] { return sets.New(strings.Fields(names)...) }
@@ -27,19 +28,27 @@ var (
 		storagePool formerStoragePool targetStoragePool device deviceName disk installDisk catalog image providerClass
 		version goVersion openTofu platform architecture agent_version talosVersion requestedTalosVersion kubernetesVersion
 		configContract config_version configVersion healthy_config_version metald qemu kernel go accelerator
-		power firmware machineType diskBus nicModel bootOrder failover scheduling namespace`)
+		power firmware machineType diskBus nicModel bootOrder failover scheduling namespace
+		driver model display delivery resolution targetRole nodeGroup displayStage service requestedBy approvedBy`)
 	// textFields hold messages, which can quote anything.
 	textFields = fieldSet(`
 		message msg advice error lastError apiServerError failure refusal blocked cause panic stack path field
-		controlPlaneEndpoint serverURL retry_in took waited startup_time timeout`)
+		controlPlaneEndpoint serverURL renewalError last_error warning`)
 	// specStructures are the parts of specs whose keys Freehold defines. A user may have chosen the keys of any other.
 	specStructures = fieldSet(`network nics hardware cdroms volumes placement ports addons chart plugins cni csi ceph retention repair replicas`)
 	// userFields hold copies of what users have supplied, even outside a spec.
 	userFields = fieldSet(`annotations entry`)
+
+	// logNames are the attributes of log lines that name an object, which may no longer exist, or a request.
+	logNames = fieldSet(`request_id tenant machine host node vm volume stream rollout migration snapshot replica leader run attempt channel rotation`)
+	// logTexts are the attributes that are messages, in addition to the identifier and text fields.
+	logTexts = fieldSet(`key object to dir file endpoint server retry_in took waited startup_time timeout`)
 )
 
 var (
 	identifier = regexp.MustCompile(`^[\w.:/+~-]{0,253}$`)
+	// digest matches the ID of a schematic, with which anyone can get its kernel arguments from the Image Factory.
+	digest = regexp.MustCompile(`[[:xdigit:]]{64}`)
 	// changedField matches the outermost fields that a Changed event names.
 	changedField = regexp.MustCompile(`(?:^|, )((?:spec|desired)\.\w+|label\b)`)
 )
@@ -95,11 +104,10 @@ func (f *filter) object(name string, fields map[string]any, inSpec bool) any {
 }
 
 func (f *filter) stringField(name, value string, inSpec bool) any {
-	_, notTime := time.Parse(time.RFC3339, value)
 	switch {
-	case value == "" || notTime == nil:
+	case value == "" || isTime(value):
 		return value
-	case identifierFields.Has(name) && identifier.MatchString(value) && !strings.Contains(value, "//"):
+	case identifierFields.Has(name) && isIdentifier(value):
 		f.names[value] = true
 		return value
 	case inSpec:
@@ -110,6 +118,10 @@ func (f *filter) stringField(name, value string, inSpec bool) any {
 	}
 	f.hide(value)
 	return omitted
+}
+
+func isIdentifier(value string) bool {
+	return identifier.MatchString(value) && !strings.Contains(value, "//") && !digest.MatchString(value)
 }
 
 // labels keeps all keys, but only the values of Freehold's own labels.
@@ -148,6 +160,15 @@ func (f *filter) hideAll(name string, value any) {
 	}
 }
 
+// hideConfig makes the values in a stream's config private, like those in a spec.
+func (f *filter) hideConfig(content string) {
+	f.hide(content)
+	var config any
+	if yaml.Unmarshal([]byte(content), &config) == nil {
+		f.hideAll("", config)
+	}
+}
+
 // changedFields reduces the message of a Changed event to the names of the fields. The message also has
 // their values, which the filter does not know if they have changed again.
 func changedFields(message string) string {
@@ -168,19 +189,48 @@ func (f *filter) processLog(lines []string) []byte {
 			log = append(log, strings.TrimSuffix(f.text(line), "\n")+"\n"...)
 			continue
 		}
+		attrs := map[string]any{}
+		for key, value := range record {
+			if f.isOrdinary(key) {
+				attrs[key] = f.attribute(key, value)
+			}
+		}
 		// Unlike a map, the struct keeps the time and the message at the start of the line.
 		entry := struct {
 			Time  any `json:"time"`
 			Level any `json:"level"`
 			Msg   any `json:"msg"`
 			Attrs any `json:"attrs"`
-		}{Time: f.field("time", record["time"], false), Level: f.field("level", record["level"], false), Msg: f.field("msg", record["msg"], false)}
+		}{attrs["time"], attrs["level"], attrs["msg"], attrs}
 		for _, key := range []string{"time", "level", "msg"} {
-			delete(record, key)
+			delete(attrs, key)
 		}
-		entry.Attrs = f.field("", record, false)
 		encoded, _ := json.Marshal(entry) // it was decoded from JSON
 		log = append(append(log, encoded...), '\n')
 	}
 	return log
+}
+
+// attribute returns what a bundle may have of an attribute of a log line. Unlike the fields of objects,
+// attributes have not been validated, so the filter learns no names from them.
+func (f *filter) attribute(name string, value any) any {
+	switch value := value.(type) {
+	case bool, float64, nil:
+		return value
+	case string:
+		switch {
+		case isTime(value) || (logNames.Has(name) && isIdentifier(value)):
+			return value
+		case name == "user" && !f.names[value]:
+			return omitted // a failed login can have the password here
+		case identifierFields.Has(name) || textFields.Has(name) || logTexts.Has(name):
+			return f.text(value)
+		}
+	}
+	return omitted
+}
+
+func isTime(value string) bool {
+	_, err := time.Parse(time.RFC3339, value)
+	return err == nil
 }

@@ -114,6 +114,13 @@ func (c *collector) collectObjects(ctx context.Context) {
 		return nil
 	})
 	c.try(ctx, "events", c.collectEvents)
+	c.try(ctx, "the regional CA", func(ctx context.Context) error {
+		ca, err := c.client.RegionCA(ctx)
+		if err == nil {
+			c.addDocument("region-ca.json", ca)
+		}
+		return err
+	})
 	c.try(ctx, "nodes", c.collectNodes)
 	configs := c.collectStreams(ctx)
 	var kinds []meta.APIResource
@@ -182,6 +189,9 @@ func (c *collector) collectStreams(ctx context.Context) (configs []string) {
 		if s.Desired != nil {
 			configs = append(configs, s.Desired.ConfigVersion)
 		}
+		if s.Observed != nil {
+			configs = append(configs, s.Observed.ConfigVersion)
+		}
 	}
 	return configs
 }
@@ -200,16 +210,19 @@ func (c *collector) hideConfigs(ctx context.Context, configs []string) {
 		}
 	}
 	const what = "the check of messages for quotes from stream configs"
-	c.try(ctx, what, func(ctx context.Context) error {
-		for _, version := range limit(c.bundle, what, distinct, maxConfigs) {
+	for _, version := range limit(c.bundle, what, distinct, maxConfigs) {
+		ok := c.try(ctx, what, func(ctx context.Context) error {
 			config, err := c.client.Hub().Config(ctx, version)
 			if err != nil {
 				return fmt.Errorf("read %s: %w", version, err)
 			}
-			c.filter.hide(config.Content)
+			c.filter.hideConfig(config.Content)
+			return nil
+		})
+		if !ok && ctx.Err() != nil {
+			return
 		}
-		return nil
-	})
+	}
 }
 
 func (c *collector) collectKind(ctx context.Context, kind meta.APIResource) {

@@ -4,6 +4,8 @@ import (
 	"encoding/base32"
 	"encoding/base64"
 	"encoding/hex"
+	"encoding/json"
+	"fmt"
 	"math/rand/v2"
 	"strings"
 	"testing"
@@ -18,6 +20,9 @@ func TestTextKeepsDiagnoses(t *testing.T) {
 		"machine prod/a1b2c3d4-0000-4000-8000-000000000001 has been NotReady for 10m30s (false), since 2027-01-05T06:03:25Z.",
 		"x509: certificate has expired; open /var/lib/freehold/root.qcow2: 512MiB, 95% of spec.memoryMiB; status.meshIPv4",
 		"Deployment kube-system/coredns: CrashLoopBackOff, ImagePullBackOff, APIUnreachable, v1.34.2, https://10.0.0.5:6443",
+		`machine "a1b2c3d4-0000-4000-8000-000000000001": Get "https://[fd00::1]:6443": desc = "transport: it doesn't respond"`,
+		`redeem the authorization code: oauth2: "unauthorized_client"`,
+		`[talos] controller failed {"controller": "k8s.NodeApplyController", "error": "link 52:54:00:12:34:56 is down"}`,
 		"\tfreehold.dev/freehold/internal/kernel/s3x9abc/store.go:112\n",
 	} {
 		if got := f.text(text); got != text {
@@ -35,13 +40,13 @@ func TestTextOmitsCredentials(t *testing.T) {
 	}})
 	for text, want := range map[string]string{
 		"cannot use sunshine, moonlight, starlight or daylight": "cannot use [omitted], [omitted], [omitted] or [omitted]",
-		`invalid value "open sesame"`:                           `invalid value "[omitted]"`,
-		"connect to postgres://ada:p/w@d@db:5432/main?x=y now":  "connect to postgres://db:5432/[omitted] now",
+		`invalid value "open sesame"`:                           `invalid value [omitted]`,
+		"connect to postgres://ada:p/w@d@db:5432/main?x=y now":  "connect to postgres://[omitted] now",
 		`Post "https://hooks.example.com/services/plain": EOF`:  `Post "https://hooks.example.com/[omitted]": EOF`,
-		"open ada:letmein@tcp(db)":                              "open [omitted] at tcp(db)",
+		"open ada:letmein@tcp(db)":                              "open [omitted]tcp(db)",
 		"user=admin  password=letmein (not shown again)":        "user=admin  password=[omitted] (not shown again)",
 		`{"api_key": "let me in"}`:                              `{"api_key": [omitted]}`,
-		"Authorization: Basic letmein":                          "Authorization: Basic [omitted]",
+		"Authorization: Basic letmein":                          "Authorization: [omitted]",
 		"exec --client-secret letmein --verbose":                "exec --client-secret [omitted] --verbose",
 		"got hunter2 and Tr0ub4dor&3 and ab12-cd34-ef56-gh78":   "got [omitted] and [omitted] and [omitted]",
 		"unknown b7e23ec2-9a1f-4c3d-8e5b-0f6a7d8c9e10":          "unknown [omitted]",
@@ -49,6 +54,74 @@ func TestTextOmitsCredentials(t *testing.T) {
 		if got := f.text(text); got != want {
 			t.Errorf("%s\ngot  %s\nwant %s", text, got, want)
 		}
+	}
+}
+
+func TestTextOmitsSecretWords(t *testing.T) {
+	for _, c := range []struct{ document, text string }{
+		// A private value must not disguise a label or a URL.
+		{"secretKeyRef:\n  key: password", "login with password=sunshine"},
+		{"auth: https", "Post https://hooks.example.com/sunshine"},
+
+		{"password: |\n  sunshine", "cannot use sunshine"},
+		{"- name: DB_PASSWORD\n  value: sunshine", "cannot use sunshine"},
+		{"chpasswd:\n  list: |\n    root:sunshine", "cannot use sunshine"},
+		{"passphrase: sunshine and rain", "cannot use sunshine and\nrain"},
+
+		// The filter has not seen these: they are earlier values, or the server is down.
+		{"", `      + password = "sunshine"`},
+		{"", "  password: rain and sunshine"},
+		{"", `body {\"password\":\"rain and sunshine\"}`},
+		{"", `body {"password":"rain \" and sunshine"}`},
+		{"", `body {"password":"rain and sunshine…`},
+		{"", "with secretKey=sunshine"},
+		{"", "\x1b[36mpassword\x1b[0m=sunshine"},
+		{"", `spec.value: Invalid value: "sunshine": must be a number`},
+		{"", "cannot unmarshal !!str `sunshine...` into int"},
+		{"", "Get https://example.com/rain@sunshine"},
+		{"", "connect to postgres://ada:sunshine…"},
+		{"", "token abcdef.sunshinesunshine is invalid"},
+	} {
+		f := newFilter()
+		f.hide(c.document)
+		if got := f.text(c.text); strings.Contains(got, "sunshine") {
+			t.Errorf("after the document %q: %s", c.document, got)
+		}
+	}
+}
+
+func TestTextOmitsByteDumps(t *testing.T) {
+	key := []byte("\x8f\x01\xfe\x90\x02\xa3\xb4\xc5\x16\x17\xf8\x99\xaa\xbb\x1c\xfd")
+	for format, want := range map[string]string{"%v": "[[omitted]]", "% x": omitted, "%#v": "[]byte{[omitted]}", "%q": `"\[omitted]"`} {
+		if got := newFilter().text(fmt.Sprintf(format, key)); got != want {
+			t.Errorf("%s: got %s, want %s", format, got, want)
+		}
+	}
+}
+
+func TestLogAttributesAreNotTrusted(t *testing.T) {
+	f := newFilter()
+	f.document(map[string]any{"name": "ada"})
+	got := string(f.processLog([]string{
+		`{"msg":"login failed","user":"sunshine"}`,
+		`{"msg":"logged in","user":"ada","vm":"deleted1a2b3c","key":"prod/web","status":200}`,
+		`{"msg":"rejected","reason":"Xk29fQ7zLm04","Xk29fQ7zLm04":1,"body":{"name":"sunshine"},"bytes":[143,1]}`,
+		`got Xk29fQ7zLm04`,
+	}))
+	for text, want := range map[string]bool{"sunshine": false, "Xk29": false, "143": false, "ada": true, "deleted1a2b3c": true, "prod/web": true, "200": true} {
+		if strings.Contains(got, text) != want {
+			t.Errorf("contains %q: want %t in\n%s", text, want, got)
+		}
+	}
+}
+
+func TestDocumentOmitsSchematic(t *testing.T) {
+	id := strings.Repeat("37", 32)
+	got, err := json.Marshal(newFilter().document(map[string]any{"status": map[string]any{
+		"schematic": map[string]any{"id": id}, "install": map[string]any{"image": "example.com/installer/" + id + ":v1.12.0"},
+	}}))
+	if err != nil || strings.Contains(string(got), id) {
+		t.Errorf("got %s, %v", got, err)
 	}
 }
 

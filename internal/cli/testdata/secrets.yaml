@@ -65,7 +65,7 @@ spec: {config: "variables: {REGION: planted-in-node-config}"}
 kind: Stream
 node: edge
 metadata: {name: leaky}
-spec: {config: {command: /usr/bin/true, args: [planted-in-stream-args], env: {A: planted-in-stream-env}}}
+spec: {config: {command: /usr/bin/true, args: [planted-in-stream-args], env: {A: planted-in-stream-env, B: planted-b}}}
 ---
 kind: Rollout
 metadata: {name: fleet}
@@ -86,3 +86,7 @@ spec: {selector: site=edge, value: hidden-stream-secret}
 kind: User
 metadata: {name: ada}
 spec: {role: edit, password: hidden-password}
+---
+kind: NotificationChannel
+metadata: {name: phone}
+spec: {url: "ntfy://ntfy.example.com/hidden-topic"}
