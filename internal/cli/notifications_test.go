@@ -179,8 +179,10 @@ func TestWarningIsNotHiddenByAnEarlierOne(t *testing.T) {
 		has(t, received.one(t, 5*time.Minute), "it is paused", "metald v1.4.1 is too new")
 
 		warn(cloudv1.ConditionCAExpiring, "the etcd CA expires")
-		servertest.Put(t, s.server, atlas.Hosts, "h1", func(h *atlas.Host) { h.Status.Certificate.ExpiresAt = time.Now().Add(24 * time.Hour) })
-		has(t, received.one(t, 15*time.Minute), "the etcd CA expires", "the host's certificate expires")
+		has(t, received.one(t, 15*time.Minute), "the etcd CA expires")
+
+		hosts["h1"].SetRenewalError("no route to the server")
+		has(t, received.one(t, 65*time.Minute), "the host's certificate expires", "no route to the server")
 	})
 }
 

@@ -8,12 +8,12 @@ import (
 )
 
 func TestRotateRegionCA(t *testing.T) {
-	// Simulated hosts report no credentials, like those with an older metald.
+	// Simulated hosts never renew their credentials.
 	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
 		before := s.okLine("rotate region-ca --status")
 		has(t, s.okLine("rotate region-ca"), "Rotating the regional CA")
 		has(t, s.fails("rotate", "region-ca", "--skip-offline", "--wait", "--timeout", "1m"), "the server continues it")
-		has(t, s.okLine("rotate region-ca --status"), "Step 1 of 3", "h1", "upgrade metald")
+		has(t, s.okLine("rotate region-ca --status"), "Step 1 of 3", "h1", "awaited")
 		has(t, s.okLine("status"), "rotating: Trusting, waiting for 2 host(s)")
 		s.refuses(map[string]string{"rotate region-ca --status --wait": "status"})
 

@@ -61,6 +61,7 @@ type Host struct {
 	cutFromCeph         bool
 	recordFormat        int
 	version             string
+	credentials         *metalv1.HostCredentials
 	sessions            map[keyID]*session
 }
 
@@ -112,6 +113,12 @@ func (h *Host) SetDown(down bool) {
 func (h *Host) SetVersion(version string) {
 	defer h.lock()()
 	h.version = version
+}
+
+// SetRenewalError makes the host report that it cannot renew its certificate.
+func (h *Host) SetRenewalError(message string) {
+	defer h.lock()()
+	h.credentials = &metalv1.HostCredentials{RenewalError: message}
 }
 
 // SetCapacity changes what the host offers.
@@ -436,6 +443,7 @@ func (h *Host) report(w http.ResponseWriter, _ *http.Request) {
 		Host:            metalv1.HostInfo{Versions: versions, Uptime: time.Since(h.startedAt).Truncate(time.Second).String()},
 		Volumes:         h.volumeViews(),
 		Faults:          h.faults,
+		Credentials:     h.credentials,
 		SilentPeers:     h.silentPeers,
 		Features:        h.reportedFeatures(),
 		LoadBalancers:   h.balancerReports(),
