@@ -196,6 +196,10 @@ run_part() {
 		# These tests only run commands, so they need no race detector. The output shows each step as it ends.
 		run_tagged 0 --format=standard-verbose -tags integration,soak -timeout 3h -exec 'env -u GOGC unshare --net'
 		;;
+	systemd-power-loss)
+		find_tests Test $(with_line "//soak:part $part") || return 0
+		run_tagged 0 --format=standard-verbose -tags integration,soak -timeout 3h
+		;;
 	*)
 		find_tests Test $(with_line "//soak:part $part") || return 0
 		run_tagged "${RACE:-1}" "$(format testname)" -tags integration,soak -p 1 -timeout 45m

@@ -20,14 +20,7 @@ func TestFourCommandsUnderSystemd(t *testing.T) {
 		return out
 	}
 	s.uploadPackages("v1.0.0")
-	// A guest's own subnet is a /30, and its address is one that its VMs have too. Give it a LAN.
-	s.run(`uplink=$(ip -o route show default | awk '{ print $5; exit }')
-		for file in /run/systemd/network/*.network; do
-			dir=/etc/systemd/network/$(basename $file).d
-			mkdir -p $dir
-			printf '[Network]\nAddress=192.168.7.10/24\n' >$dir/lan.conf
-		done
-		ip address add 192.168.7.10/24 dev $uplink`)
+	s.addLAN()
 
 	user("sudo apt install ./*.deb")
 	// script provides a terminal, on which the user accepts the suggested addresses.

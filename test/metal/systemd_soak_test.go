@@ -110,6 +110,18 @@ func (s *systemdHost) reboot() {
 	s.connect(boot)
 }
 
+// addLAN gives the host the address 192.168.7.10/24. A guest's own subnet is a /30, and its address is one that its VMs have too.
+func (s *systemdHost) addLAN() {
+	s.t.Helper()
+	s.run(`uplink=$(ip -o route show default | awk '{ print $5; exit }')
+		for file in /run/systemd/network/*.network; do
+			dir=/etc/systemd/network/$(basename $file).d
+			mkdir -p $dir
+			printf '[Network]\nAddress=192.168.7.10/24\n' >$dir/lan.conf
+		done
+		ip address add 192.168.7.10/24 dev $uplink`)
+}
+
 // upload copies files into a directory of the host.
 func (s *systemdHost) upload(dir string, files ...string) {
 	s.t.Helper()
