@@ -79,15 +79,19 @@ func (r *run) reconcile(ctx context.Context) (reconcile.Result, error) {
 		v.apply(r.vm)
 		err = r.save(ctx)
 	}
+	// Poll less often the longer the VM has gone without a change.
+	delay := min(max(time.Since(r.vm.UpdatedAt)/8, minPoll), maxPoll)
+	_, rejected := errors.AsType[*metal.Error](failure.error)
 	switch {
 	case err != nil:
 		return reconcile.Result{}, err
+	case failed && !rejected:
+		// Do not back off: if the host returns before it is declared unreachable, nothing wakes the VM.
+		return reconcile.Result{}, reconcile.RetryAfter(delay, fmt.Errorf("host %s: %w", r.vm.Status.Host, failure))
 	case failed:
 		return reconcile.Result{}, reconcile.Expected(fmt.Errorf("host %s: %w", r.vm.Status.Host, failure))
 	case v.pace == paceFast:
-		// Poll less often the longer the VM has gone without a change.
-		delay := max(time.Since(r.vm.UpdatedAt)/8, minPoll)
-		return reconcile.Result{After: min(delay, maxPoll)}, nil
+		return reconcile.Result{After: delay}, nil
 	case v.pace == paceSlow:
 		return reconcile.Result{After: slowPoll}, nil
 	}
