@@ -83,7 +83,10 @@ func (s *systemdHost) connect(oldBoot string) {
 	s.t.Helper()
 	s.until("the host accepts a login", func() error {
 		address := net.JoinHostPort(public(1), "22")
-		conn, err := s.outer.region.outside.dial(s.t.Context(), "tcp", address)
+		// A guest that is still booting drops packets, and TCP would wait longer before each retransmission.
+		ctx, cancel := context.WithTimeout(s.t.Context(), time.Second)
+		defer cancel()
+		conn, err := s.outer.region.outside.dial(ctx, "tcp", address)
 		if err != nil {
 			return err
 		}
