@@ -56,11 +56,11 @@ func cloudSecrets() []string {
 	return out
 }
 
+// loggingOff silences tofu and the provider SDK, which otherwise traces every attribute of every request.
+var loggingOff = []string{"TF_LOG=off", "TF_LOG_SDK=off", "TF_LOG_SDK_PROTO=off", "TF_LOG_SDK_FRAMEWORK=off"}
+
 func baseEnv() []string {
-	env := []string{
-		"TF_IN_AUTOMATION=1", "TF_INPUT=0", "CHECKPOINT_DISABLE=1",
-		"TF_LOG=off", "TF_LOG_SDK=off", "TF_LOG_SDK_PROTO=off", "TF_LOG_SDK_FRAMEWORK=off",
-	}
+	env := append([]string{"TF_IN_AUTOMATION=1", "TF_INPUT=0", "CHECKPOINT_DISABLE=1"}, loggingOff...)
 	for _, name := range inheritedEnv {
 		if v, ok := os.LookupEnv(name); ok {
 			env = append(env, name+"="+v)

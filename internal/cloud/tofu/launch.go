@@ -107,6 +107,7 @@ func (d Dir) environment() ([]string, error) {
 	if err := os.Mkdir(d.sockets(), 0o700); err != nil {
 		return nil, fmt.Errorf("create socket directory: %w", err)
 	}
+	env = append(env, loggingOff...) // The built-in providers run in the supervisor.
 	return append(env, plugin.EnvUnixSocketDir+"="+socketDir), nil
 }
 

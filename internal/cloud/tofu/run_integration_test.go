@@ -52,6 +52,9 @@ func TestRunAppliesConfig(t *testing.T) {
 	if left, _ := w.dir.Leftovers(); len(left) != 0 {
 		t.Errorf("%d states were not uploaded", len(left))
 	}
+	if stderr, err := os.ReadFile(filepath.Join(w.dir.run(o.Run), "stderr")); err != nil || len(stderr) > 0 {
+		t.Errorf("the supervisor logged %.500q, %v", stderr, err)
+	}
 	posts := w.posts
 	o = w.do(w.request(Stage{Name: "all", Config: w.things(map[string]tofutest.Thing{"a-0": {Text: "1"}, "a-1": {}})}))
 	if o.Result != Succeeded || o.Progress.Plan != (cloudv1.PlanSummary{}) || w.posts != posts {
