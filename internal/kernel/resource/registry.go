@@ -86,12 +86,8 @@ func (d *Definition[S, T]) wireType() reflect.Type {
 // deleteOrphans keeps a new parent from inheriting the children of an earlier one with the same
 // name. It skips kinds with finalizers, whose deletion would make a controller destroy something.
 func (r Registry) deleteOrphans(tx store.Tx, parent *Info, name string) error {
-	for _, kind := range r {
-		k := kind.Describe()
-		if k.Parent != parent || !k.Nested() || len(k.Finalizers) > 0 {
-			continue
-		}
-		orphans, err := tx.List(k.query(Ref{Parent: name}))
+	for _, q := range r.orphanQueries(parent, name) {
+		orphans, err := tx.List(q)
 		if err != nil {
 			return err
 		}
@@ -102,4 +98,15 @@ func (r Registry) deleteOrphans(tx store.Tx, parent *Info, name string) error {
 		}
 	}
 	return nil
+}
+
+// orphanQueries returns the queries of [Registry.deleteOrphans].
+func (r Registry) orphanQueries(parent *Info, name string) (queries []store.Query) {
+	for _, kind := range r {
+		k := kind.Describe()
+		if k.Parent == parent && k.Nested() && len(k.Finalizers) == 0 {
+			queries = append(queries, k.query(Ref{Parent: name}))
+		}
+	}
+	return queries
 }

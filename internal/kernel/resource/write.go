@@ -20,6 +20,10 @@ import (
 // Create validates and stores a new object. It ignores req.Name and the status of in.
 func (d *Definition[S, T]) Create(ctx context.Context, s store.Store, req Request, in *meta.Resource[S, T]) (*Result[S, T], error) {
 	req.Name = in.Metadata.Name
+	if req.Name != "" {
+		self := store.Query{Kind: d.Storage.Name, Name: d.storedName(req.Ref)}
+		ctx = store.ExpectEmpty(ctx, append(req.kinds.orphanQueries(d.Info, req.Name), self)...)
+	}
 	return d.write(ctx, s, req, in, func(c *Change[S, T]) error {
 		parent, err := d.findParent(c.Tx, c.Parent)
 		if err != nil {

@@ -64,6 +64,8 @@ type statement struct {
 	values [][]byte
 	types  []uint32
 	once   bool // do not prepare and cache the statement
+	// each, if set, receives the rows.
+	each func(sqlstore.Row) error
 }
 
 var binaryFormat = []int16{pgtype.BinaryFormatCode}
@@ -86,8 +88,9 @@ func translate(sql string) string {
 	return strings.Join(parts, "")
 }
 
-func (c *conn) appendStatement(sql string, args []any, once bool) {
-	s := statement{sql: sql, once: once, values: make([][]byte, len(args)), types: make([]uint32, len(args))}
+func (c *conn) appendStatement(s statement, args []any) {
+	s.values = make([][]byte, len(args))
+	s.types = make([]uint32, len(args))
 	for i, a := range args {
 		// Copy into non-nil slices, because pgconn sends a nil value as NULL.
 		switch a := a.(type) {
@@ -112,7 +115,7 @@ func (c *conn) appendStatement(sql string, args []any, once bool) {
 }
 
 // queue defers a statement that does not count as a write.
-func (c *conn) queue(sql string, args ...any) { c.appendStatement(sql, args, false) }
+func (c *conn) queue(sql string, args ...any) { c.appendStatement(statement{sql: sql}, args) }
 
 // Exec implements [sqlstore.Conn].
 func (c *conn) Exec(sql string, args ...any) error {
@@ -120,7 +123,7 @@ func (c *conn) Exec(sql string, args ...any) error {
 	c.queue(sql, args...)
 	if len(c.pending) >= maxPending || c.pendingBytes >= maxPendingBytes {
 		c.ensureSavepoint()
-		return c.flush(nil)
+		return c.flush()
 	}
 	return c.err
 }
@@ -128,15 +131,28 @@ func (c *conn) Exec(sql string, args ...any) error {
 // Query implements [sqlstore.Conn].
 func (c *conn) Query(each func(sqlstore.Row) error, sql string, args ...any) error {
 	c.ensureSavepoint()
-	c.appendStatement(sql, args, false)
-	return c.flush(each)
+	c.appendStatement(statement{sql: sql, each: each}, args)
+	return c.flush()
 }
 
 // QueryOnce implements [sqlstore.Conn].
 func (c *conn) QueryOnce(each func(sqlstore.Row) error, sql string, args ...any) error {
 	c.ensureSavepoint()
-	c.appendStatement(sql, args, true)
-	return c.flush(each)
+	c.appendStatement(statement{sql: sql, each: each, once: true}, args)
+	return c.flush()
+}
+
+// HasRows implements [sqlstore.WriteConn].
+func (c *conn) HasRows(sql string, args [][]any) ([]bool, error) {
+	c.ensureSavepoint()
+	found := make([]bool, len(args))
+	for i := range args {
+		c.appendStatement(statement{sql: sql, each: func(sqlstore.Row) error {
+			found[i] = true
+			return nil
+		}}, args[i])
+	}
+	return found, c.flush()
 }
 
 // ints runs a query and returns the columns of its last row, or nil if there is none.
@@ -192,9 +208,8 @@ func (c *conn) Release(keep bool) error {
 	return c.err
 }
 
-// flush sends the deferred statements in one round trip. It passes the rows of the last statement to
-// the callback, which may be nil.
-func (c *conn) flush(each func(sqlstore.Row) error) error {
+// flush sends the deferred statements in one round trip, and passes their rows to their callbacks.
+func (c *conn) flush() error {
 	statements, size := c.pending, c.pendingBytes
 	c.pending = nil
 	c.pendingBytes = 0
@@ -221,10 +236,10 @@ func (c *conn) flush(each func(sqlstore.Row) error) error {
 	results := c.pg.ExecBatch(context.Background(), &batch)
 	defer func() { _ = results.Close() }() // in case each panics
 	var eachErr error
-	for i := 1; results.NextResult(); i++ {
+	for i := 0; results.NextResult(); i++ {
 		r := results.ResultReader()
 		for r.NextRow() {
-			if each != nil && eachErr == nil && i == len(statements) {
+			if each := statements[i].each; each != nil && eachErr == nil {
 				eachErr = each(row{r})
 			}
 			if time.Since(extended) > time.Second {
@@ -255,7 +270,7 @@ func (c *conn) prepare(s statement) (*pgconn.StatementDescription, error) {
 // script runs several statements without arguments.
 func (c *conn) script(sql string) error {
 	if len(c.pending) > 0 || c.err != nil {
-		if err := c.flush(nil); err != nil {
+		if err := c.flush(); err != nil {
 			return err
 		}
 	}
@@ -297,7 +312,7 @@ func (c *conn) commit() error {
 			return c.fail(err)
 		}
 	}
-	err := c.flush(nil)
+	err := c.flush()
 	if err == nil || provesRollback(err) {
 		return err
 	}

@@ -3,6 +3,7 @@
 package postgres_test
 
 import (
+	"bytes"
 	"context"
 	"crypto/sha256"
 	"errors"
@@ -11,6 +12,7 @@ import (
 	"os"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 
 	"github.com/jackc/pgx/v5/pgconn"
@@ -76,8 +78,10 @@ func open(t *testing.T, dsn string) store.Store {
 	return s
 }
 
+// create gives the same hint as the API does.
 func create(s store.Store, name string) error {
-	return s.Update(context.Background(), func(tx store.Tx) error { return tx.Create(&store.Object{Kind: "tenant", Name: name}) })
+	ctx := store.ExpectEmpty(context.Background(), store.Query{Kind: "tenant", Name: name})
+	return s.Update(ctx, func(tx store.Tx) error { return tx.Create(&store.Object{Kind: "tenant", Name: name}) })
 }
 
 func get(s store.Store, name string) error {
@@ -146,6 +150,28 @@ func TestRestart(t *testing.T) {
 	wantEvents(t, w, "1", "2", "3", "4")
 }
 
+func TestHintsShareOneRoundTrip(t *testing.T) {
+	t.Parallel()
+	proxy := services.NewProxy(t, services.Postgres(t).Address, 0)
+	s := open(t, "postgres://freehold@"+proxy.Address+"/postgres?sslmode=disable")
+	var trips atomic.Int64
+	proxy.Filter(func(toServer bool, data []byte) []byte {
+		if toServer && bytes.Contains(data, []byte("counted")) {
+			trips.Add(1)
+		}
+		return data
+	})
+	defer proxy.Filter(nil)
+	name, children := store.Query{Kind: "tenant", Name: "counted"}, store.Query{Kind: "tenant", Prefix: "counted/"}
+	must(t, s.Update(store.ExpectEmpty(t.Context(), name, children), func(tx store.Tx) error {
+		_, err := tx.List(children)
+		return errors.Join(err, tx.Create(&store.Object{Kind: "tenant", Name: "counted"}))
+	}))
+	if trips.Load() != 2 {
+		t.Errorf("%d round trips, want one for the hints and one for the commit", trips.Load())
+	}
+}
+
 func TestDatabaseErrors(t *testing.T) {
 	db := services.Postgres(t)
 	db.Exec("ALTER DATABASE postgres SET synchronous_commit = off")
@@ -163,6 +189,26 @@ func TestDatabaseErrors(t *testing.T) {
 			group.Go(func() { wantError(t, nil, create(s, fmt.Sprint(i))) })
 		}
 		group.Wait()
+	})
+	t.Run("HintsOfFailedBatchesAreDiscarded", func(t *testing.T) {
+		handles := []store.Store{s, open(t, db.DSN)}
+		const names = 10
+		var created atomic.Int64
+		var group sync.WaitGroup
+		for i := range 4 * names {
+			group.Go(func() { wantError(t, store.ErrFull, create(handles[i%2], "full")) })
+			group.Go(func() {
+				if err := create(handles[i%2], fmt.Sprint("contested", i/4)); err != nil {
+					wantError(t, store.ErrExists, err)
+				} else {
+					created.Add(1)
+				}
+			})
+		}
+		group.Wait()
+		if created.Load() != names {
+			t.Errorf("%d creates succeeded, want %d", created.Load(), names)
+		}
 	})
 	t.Run("LostCommitsEndWatches", func(t *testing.T) {
 		must(t, create(s, "lost"))

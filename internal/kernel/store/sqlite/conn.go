@@ -208,6 +208,21 @@ func (c *conn) Insert(_, sql string, args ...any) (int64, error) {
 	return c.LastInsertRowID(), err
 }
 
+// HasRows implements [sqlstore.WriteConn].
+func (c *conn) HasRows(sql string, args [][]any) ([]bool, error) {
+	found := make([]bool, len(args))
+	for i := range args {
+		err := c.Query(func(row) error {
+			found[i] = true
+			return nil
+		}, sql, args[i]...)
+		if err != nil {
+			return nil, err
+		}
+	}
+	return found, nil
+}
+
 // Savepoint implements [sqlstore.WriteConn].
 func (c *conn) Savepoint() error { return c.Exec("SAVEPOINT request") }
 

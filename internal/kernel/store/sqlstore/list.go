@@ -20,6 +20,9 @@ func (r *reader) List(q store.Query) (*store.List, error) {
 	if err != nil {
 		return nil, err
 	}
+	if r.vacant.has(q) {
+		return &store.List{Revision: r.revision}, nil
+	}
 	l, err := r.list(k, q)
 	if err != nil {
 		return nil, fmt.Errorf("list %s: %w", q.Kind, err)

@@ -22,8 +22,9 @@ type reader struct {
 	ended     bool
 	// ctx is nil in a write transaction, which cannot be canceled.
 	ctx context.Context
-	// rows is nil in a view.
-	rows rowCache
+	// rows and vacant are nil in a view.
+	rows   rowCache
+	vacant vacancies
 }
 
 // rowCache holds the rows of the objects that a write transaction has read or written. An update

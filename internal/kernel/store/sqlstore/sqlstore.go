@@ -45,6 +45,9 @@ type WriteConn interface {
 	// Insert is like Exec, but binds the first parameter to a new ID for the table "objects" or
 	// "entries", and returns it. IDs increase in commit order.
 	Insert(table, sql string, args ...any) (id int64, err error)
+	// HasRows runs a query once for each list of arguments, all in one round trip, and reports which
+	// runs returned a row.
+	HasRows(sql string, args [][]any) ([]bool, error)
 	// Savepoint starts a nested transaction. There is at most one at a time.
 	Savepoint() error
 	// Release ends the nested transaction, and undoes it unless keep is set.

@@ -75,12 +75,8 @@ func (t *tx) create(o *store.Object) error {
 	if o.Name == "" {
 		return fmt.Errorf("name is required")
 	}
-	id, err := queryInt(t.conn, "SELECT id FROM objects WHERE kind = ? AND name = ?", o.Kind, o.Name)
-	if err != nil {
-		return t.recordErr(err)
-	}
-	if id != 0 {
-		return store.ErrExists
+	if err := t.takeName(o.Kind, o.Name); err != nil {
+		return err
 	}
 	obj := *o
 	if obj.UID == "" {
@@ -101,6 +97,23 @@ func (t *tx) create(o *store.Object) error {
 	*o = obj
 	t.rows[objectKey{o.Kind, o.Name}] = objectRow{stored.id, data}
 	t.log(change{op: created, record: rec})
+	return nil
+}
+
+// takeName returns [store.ErrExists] if an object has the name. The name is no longer vacant afterward.
+func (t *tx) takeName(kind, name string) error {
+	knownVacant := t.vacant.has(store.Query{Kind: kind, Name: name})
+	t.vacant.occupy(kind, name)
+	if knownVacant {
+		return nil
+	}
+	id, err := queryInt(t.conn, "SELECT id FROM objects WHERE kind = ? AND name = ?", kind, name)
+	if err != nil {
+		return t.recordErr(err)
+	}
+	if id != 0 {
+		return store.ErrExists
+	}
 	return nil
 }
 

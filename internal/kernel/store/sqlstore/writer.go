@@ -213,9 +213,13 @@ func (w *writer) tryCommit(batch []*request) (commits []*commit, n int, err erro
 			before := c.Writes()
 			defer func() { recovered = c.Writes() > before }()
 		}
+		vacant, err := findVacancies(c, batch)
+		if err != nil {
+			return err
+		}
 		rows := rowCache{}
 		for size := 0; n < len(batch) && size < maxBatchBytes; n++ {
-			commit, err := w.runRequest(c, rows, batch[n], head.Position)
+			commit, err := w.runRequest(c, rows, vacant, batch[n], head.Position)
 			if err != nil {
 				return err
 			}
@@ -261,7 +265,7 @@ func (w *writer) synchronize(c Conn, head *Head) error {
 // runRequest runs r in a savepoint, so that it can fail without rerunning the rest of the batch.
 // The callback's error is stored in r.err. The returned error is a database error, which aborts the
 // whole transaction.
-func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, at Position) (*commit, error) {
+func (w *writer) runRequest(conn WriteConn, rows rowCache, vacant vacancies, r *request, at Position) (*commit, error) {
 	r.err = r.ctx.Err()
 	if r.err != nil {
 		return nil, nil
@@ -276,7 +280,7 @@ func (w *writer) runRequest(conn WriteConn, rows rowCache, r *request, at Positi
 		return nil, fmt.Errorf("create savepoint: %w", err)
 	}
 	t := &tx{
-		reader: reader{conn: conn, kinds: w.kinds, revision: at.Revision, rollbacks: at.Rollbacks, rows: rows},
+		reader: reader{conn: conn, kinds: w.kinds, revision: at.Revision, rollbacks: at.Rollbacks, rows: rows, vacant: vacant},
 		writes: conn,
 		now:    w.now,
 		next:   at.Revision + 1,

@@ -35,6 +35,7 @@ func Run(t *testing.T, b Backend) {
 		{"Deletion", testDeletion},
 		{"Transactions", testTransactions},
 		{"Lists", testLists},
+		{"Hints", testHints},
 		{"Claims", testClaims},
 		{"Blobs", testBlobs},
 		{"Tables", testTables},
