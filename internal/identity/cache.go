@@ -59,6 +59,14 @@ func (c *principalCache) purge() {
 // acknowledging it. Such changes are rare, so it empties the whole cache.
 func (s *Service) invalidate() { s.cache.purge() }
 
+// afterCommit invalidates the cache after a write to a user or token. A new object needs no
+// invalidation, because failed lookups are not cached.
+func (s *Service) afterCommit(created bool) {
+	if !created {
+		s.invalidate()
+	}
+}
+
 // watchCredentials invalidates the cache when another writer changes the store, until ctx is done.
 func (s *Service) watchCredentials(ctx context.Context) {
 	for {

@@ -379,3 +379,16 @@ func TestExternalChangeInvalidatesCache(t *testing.T) {
 		}
 	})
 }
+
+func TestCreatesKeepTheCache(t *testing.T) {
+	f := newFixture(t)
+	f.user("ann", identity.RoleView)
+	token := f.login("ann")
+	f.wantValid(token)
+	f.user("bob", identity.RoleView)
+	f.token("bob")
+	if err := f.store.Close(); err != nil {
+		t.Fatal(err)
+	}
+	f.wantValid(token)
+}

@@ -54,7 +54,7 @@ func TokenDefinition(s *Service) *resource.Definition[identityv1.APITokenSpec, i
 		Default:      s.defaultToken,
 		Validate:     s.validateToken,
 		BeforeDelete: func(ctx context.Context, c *tokenChange) error { return requireOwner(ctx, c.Tx, c.Parent) },
-		AfterCommit:  s.invalidate,
+		AfterCommit:  s.afterCommit,
 		Redact:       func(spec *identityv1.APITokenSpec) { spec.UserUID, spec.IDHash = "", "" },
 		Derive:       s.deriveTokenStatus,
 	}

@@ -52,7 +52,7 @@ func UserDefinition(s *Service) *resource.Definition[identityv1.UserSpec, identi
 		Validate:     validateUser,
 		BeforeDelete: func(ctx context.Context, c *userChange) error { return requireAdmin(ctx, c.Tx) },
 		AfterWrite:   afterUserWrite,
-		AfterCommit:  s.invalidate,
+		AfterCommit:  s.afterCommit,
 		Export:       exportUser,
 		Redact:       func(spec *identityv1.UserSpec) { spec.PasswordHash = "" },
 		Derive:       func(u *identityv1.User) { u.Status.Readiness = resource.Ready(u.Metadata) },

@@ -215,12 +215,17 @@ func (d *Definition[S, T]) write(
 		result.Object, err = d.renderJoined(tx, c.New, req.reveal)
 		return err
 	}
+	afterCommit := func() {
+		if d.AfterCommit != nil {
+			d.AfterCommit(old == nil)
+		}
+	}
 	if w := req.set; w != nil {
 		err := attempt(w.Tx)
 		w.Warnings = append(w.Warnings, result.Warnings...)
 		w.Consequences = consequences
 		w.before, w.after = before, after
-		w.afterCommit = d.AfterCommit
+		w.afterCommit = afterCommit
 		return &result, err
 	}
 	slow := &slowWork{limiter: req.limiter, timeout: slowTimeout}
@@ -243,9 +248,7 @@ func (d *Definition[S, T]) write(
 		result.Object.DryRun.Consequences = consequences
 		return &result, nil
 	}
-	if d.AfterCommit != nil {
-		d.AfterCommit()
-	}
+	afterCommit()
 	return &result, nil
 }
 

@@ -47,8 +47,9 @@ type Definition[S, T any] struct {
 	// kind. It is called again for what it and other kinds add. Objects that are stored below a
 	// deleted parent are added without it.
 	Cascade func(r store.Reader, lost Losses) ([]meta.Consequence, error)
-	// AfterCommit runs once a write has committed, before the response is sent.
-	AfterCommit func()
+	// AfterCommit runs once a write has committed, before the response is sent. created reports
+	// whether the object is new.
+	AfterCommit func(created bool)
 
 	// Snapshot captures the state that depends on the object with the given stored name. A dry
 	// run reports the difference between the snapshots before and after the write.

@@ -149,7 +149,7 @@ func TestDryRunStoresNothing(t *testing.T) {
 	f := newFixture(t)
 	body := f.do(201, "POST", widgets, `{"metadata":{"name":"w"}}`)
 	before := f.do(200, "GET", widgets, "")
-	f.def.AfterCommit = func() { t.Error("AfterCommit ran in a dry run") }
+	f.def.AfterCommit = func(bool) { t.Error("AfterCommit ran in a dry run") }
 	body = strings.NewReplacer(`"size":0`, `"size":2`, `"status":{}`, `"status":{"observedGeneration":1}`).Replace(body)
 	f.do(201, "POST", widgets+"?dryRun=true", `{"metadata":{"name":"x"}}`, `"dryRun"`)
 	f.do(200, "PUT", widgets+"/w?dryRun=true", body, `"size":2`)
