@@ -183,13 +183,12 @@ func (g moveGuard) moves(r store.Reader, tenant string) ([]cluster.Move, error) 
 // add registers the controller that removes moves from their tenant's record once they have ended.
 // It has one key, because an event of a migration does not identify the tenant.
 func (g moveGuard) add(m *reconcile.Manager) error {
-	all := func(store.Event) []string { return []string{"all"} }
+	const name, key = "control-plane-moves", "all"
+	all := func(store.Event) []string { return []string{key} }
+	m.Wake(name, key) // The migrations of recorded moves may be gone when the server starts.
 	return m.Add(reconcile.Controller{
-		Name: "control-plane-moves", Reconciler: reconcile.Func(g.followMoves), BackoffMax: movePoll, Debounce: movePoll,
-		Sources: []reconcile.Source{
-			{Query: store.Query{Kind: atlas.Migrations.Kind.Name}, Keys: all},
-			{Query: store.Query{Kind: cloud.Tenants.Kind.Name}, Keys: all}, // the migrations may be gone when the server starts
-		},
+		Name: name, Reconciler: reconcile.Func(g.followMoves), BackoffMax: movePoll, Debounce: movePoll,
+		Sources: []reconcile.Source{{Query: store.Query{Kind: atlas.Migrations.Kind.Name}, Keys: all}},
 	})
 }
 

@@ -146,3 +146,22 @@ func TestUpdateWaitsForAMove(t *testing.T) {
 		check("afterward", false)
 	})
 }
+
+func TestMoveWithoutMigrationEndsAfterRestart(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := atlastest.NewRegion(t, cloud.Kinds()...)
+		tenant := clustertest.New().Tenant
+		r.Update(func(tx store.Tx) error { return cloud.Tenants.Create(tx, tenant) })
+		r.Update(func(tx store.Tx) error {
+			return disruption.SetMoves(tx, tenant, []cluster.Move{{VM: "gone", Migration: "gone"}})
+		})
+		r.Run(newMoveGuard(r.Store).add)
+		wait.Until(t, "the move has ended", func() (moves []cluster.Move, _ bool) {
+			r.View(func(v store.Reader) (err error) {
+				moves, err = disruption.Moves(v, tenant)
+				return err
+			})
+			return moves, len(moves) == 0
+		})
+	})
+}
