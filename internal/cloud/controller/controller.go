@@ -177,7 +177,7 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 		sources = append(sources, cfg.Region.Sources()...)
 	}
 	list := []reconcile.Controller{{
-		Name: TenantName, Sources: append(slices.Clip(sources), tenantDifferences), Workers: 16, BackoffMax: time.Minute,
+		Name: TenantName, Sources: append(sources, tenantDifferences), Workers: 16, BackoffMax: time.Minute,
 		Debounce: cfg.Timing.Debounce, MaxDebounce: max(10*time.Second, cfg.Timing.Debounce),
 		Reconciler: tenant,
 	}, {
@@ -222,12 +222,13 @@ func build(manager *reconcile.Manager, cfg Config) (*Controllers, []reconcile.Co
 			&restart.Reconciler{Store: cfg.Store, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing}),
 	}}
 	if cfg.Region != nil {
+		populated := slices.Concat(cluster.PopulatedSources(), cfg.Region.Sources())
 		list = append(list, reconcile.Controller{
-			Name: "backends", Sources: sources, Workers: 4, BackoffMax: 5 * time.Second,
+			Name: "backends", Sources: populated, Workers: 4, BackoffMax: 5 * time.Second,
 			Debounce: cfg.Timing.FastProbeInterval / 4, MaxDebounce: cfg.Timing.FastProbeInterval,
 			Reconciler: &backends.Reconciler{Store: cfg.Store, Region: cfg.Region, Logger: cfg.Logger},
 		}, reconcile.Controller{
-			Name: "repair", Sources: sources, Workers: 4, BackoffMax: 30 * time.Second, Debounce: cfg.Timing.Debounce,
+			Name: "repair", Sources: populated, Workers: 4, BackoffMax: 30 * time.Second, Debounce: cfg.Timing.Debounce,
 			Reconciler: &repair.Reconciler{
 				Store: cfg.Store, Region: cfg.Region, Modules: cfg.Modules, Access: clients, Logger: cfg.Logger, Timing: cfg.Timing,
 				CheckProtection: cfg.CheckProtection, DatabaseIsCurrent: tenant.databaseIsCurrent,

@@ -28,7 +28,7 @@ const (
 
 func memberSources() []reconcile.Source {
 	return []reconcile.Source{
-		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}},
+		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}, Keys: cluster.PopulatedKey},
 		differences.Source("Machine", func(machine meta.ObjectReference) string { return machine.Parent }),
 	}
 }

@@ -11,6 +11,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
+	"slices"
 	"strings"
 
 	"freehold.dev/freehold/internal/kernel/store"
@@ -40,6 +41,32 @@ func (k Kind[T]) Read(r store.Reader, uid string) (T, error) {
 		return value, fmt.Errorf("decode the %s record of tenant %s: %w", k, uid, store.DecodeError(err))
 	}
 	return value, nil
+}
+
+// Listed returns a view of r for reading many records of one tenant. It lists them once, so that a record
+// that is not stored costs no query. The view must not be used after a write.
+func Listed(r store.Reader, uid string) (store.Reader, error) {
+	prefix := Prefix + uid + infix
+	stored, err := r.Blobs(prefix)
+	if err != nil {
+		return nil, fmt.Errorf("list the records of tenant %s: %w", uid, err)
+	}
+	return listedReader{Reader: r, prefix: prefix, stored: stored}, nil
+}
+
+type listedReader struct {
+	store.Reader
+	prefix string
+	stored []store.BlobInfo
+}
+
+// Blob implements [store.Reader].
+func (r listedReader) Blob(name string) ([]byte, error) {
+	listed := slices.ContainsFunc(r.stored, func(b store.BlobInfo) bool { return b.Name == name })
+	if !listed && strings.HasPrefix(name, r.prefix) {
+		return nil, store.ErrNotFound
+	}
+	return r.Reader.Blob(name)
 }
 
 // Write replaces the record. Only the owner of k may call it, with a value derived from one that was

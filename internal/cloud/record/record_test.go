@@ -14,13 +14,20 @@ func TestRecordsAreIndependent(t *testing.T) {
 		if err := errors.Join(first.Write(tx, "a", 1), first.Update(tx, "a", func(n *int) { *n++ })); err != nil {
 			return err
 		}
+		listedA, errA := Listed(tx, "a")
+		listedB, errB := Listed(tx, "b")
+		if err := errors.Join(errA, errB); err != nil {
+			return err
+		}
 		for _, c := range []struct {
 			kind Kind[int]
 			uid  string
 			want int
 		}{{first, "a", 2}, {first, "b", 0}, {second, "a", 0}} {
-			if got, err := c.kind.Read(tx, c.uid); err != nil || got != c.want {
-				t.Errorf("%s record of %s = %d, %v; want %d", c.kind, c.uid, got, err, c.want)
+			for _, r := range []store.Reader{tx, listedA, listedB} {
+				if got, err := c.kind.Read(r, c.uid); err != nil || got != c.want {
+					t.Errorf("%s record of %s = %d, %v; want %d", c.kind, c.uid, got, err, c.want)
+				}
 			}
 		}
 		return nil

@@ -6,6 +6,7 @@ import (
 	"context"
 	"crypto/sha256"
 	"encoding/hex"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"slices"
@@ -14,6 +15,7 @@ import (
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/apply"
 	"freehold.dev/freehold/internal/cloud/provider"
+	"freehold.dev/freehold/internal/cloud/record"
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -67,6 +69,9 @@ func Read(r store.Reader, name string) (*Snapshot, error) {
 
 func (s *Snapshot) readRecords(r store.Reader) (err error) {
 	uid := s.Tenant.UID
+	if r, err = record.Listed(r, uid); err != nil {
+		return err
+	}
 	if s.Apply, err = apply.ReadRecord(r, uid); err != nil {
 		return err
 	}
@@ -119,14 +124,34 @@ func Update(ctx context.Context, db store.Store, t *cloud.Tenant, f func(store.T
 
 // Sources returns the sources that wake a controller, keyed by tenant name, when an object in that
 // tenant's snapshot changes. Changes to records produce no events.
-func Sources() []reconcile.Source {
+func Sources() []reconcile.Source { return sources(nil) }
+
+// PopulatedSources is like [Sources], but maps the events of tenants with [PopulatedKey].
+func PopulatedSources() []reconcile.Source { return sources(PopulatedKey) }
+
+func sources(tenantKeys func(store.Event) []string) []reconcile.Source {
 	return []reconcile.Source{
-		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}},
+		{Query: store.Query{Kind: cloud.Tenants.Kind.Name}, Keys: tenantKeys},
 		{Query: store.Query{Kind: cloud.NodeGroups.Kind.Name}, Keys: ParentKey},
 		{Query: store.Query{Kind: cloud.ConfigPatches.Kind.Name}, Keys: ParentKey},
 		{Query: store.Query{Kind: cloud.EtcdRestores.Kind.Name}, Keys: ParentKey},
 		{Query: store.Query{Kind: cloud.Machines.Kind.Name}, Keys: TenantKey},
 	}
+}
+
+// PopulatedKey maps an event of a tenant to its name, for controllers that have no work in a tenant
+// with neither machines nor a load balancer. It ignores the events of such a tenant, except its deletion.
+func PopulatedKey(e store.Event) []string {
+	var status struct {
+		Machines            cloudv1.MachineCounts
+		LoadBalancerAddress string
+	}
+	err := json.Unmarshal(e.Object.Status, &status)
+	empty := err == nil && status.Machines.Total == 0 && status.LoadBalancerAddress == ""
+	if empty && e.Type != store.Deleted {
+		return nil
+	}
+	return []string{e.Object.Name}
 }
 
 // TenantKey maps an event to the tenant in its object's label, if there is one.

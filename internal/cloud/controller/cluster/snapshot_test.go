@@ -7,7 +7,9 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/controller/cluster/clustertest"
+	"freehold.dev/freehold/internal/kernel/store"
 )
 
 func TestFreeSlots(t *testing.T) {
@@ -55,5 +57,26 @@ func TestInputs(t *testing.T) {
 			t.Errorf("change %d did not change the digest", i)
 		}
 		seen[s.Inputs()] = true
+	}
+}
+
+func TestPopulatedKey(t *testing.T) {
+	for name, c := range map[string]struct {
+		event  store.EventType
+		status cloudv1.TenantStatus
+		wakes  bool
+	}{
+		"empty":         {store.Modified, cloudv1.TenantStatus{}, false},
+		"deleted":       {store.Deleted, cloudv1.TenantStatus{}, true},
+		"machines":      {store.Modified, cloudv1.TenantStatus{Machines: cloudv1.MachineCounts{Total: 1}}, true},
+		"load balancer": {store.Added, cloudv1.TenantStatus{LoadBalancerAddress: "192.0.2.1"}, true},
+	} {
+		object, err := cloud.Tenants.Encode(&cloud.Tenant{Status: c.status})
+		if err != nil {
+			t.Fatal(err)
+		}
+		if keys := cluster.PopulatedKey(store.Event{Type: c.event, Object: object}); (len(keys) > 0) != c.wakes {
+			t.Errorf("%s: got keys %q, want a wake: %t", name, keys, c.wakes)
+		}
 	}
 }
