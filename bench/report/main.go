@@ -15,13 +15,13 @@ import (
 // target bounds one metric of a benchmark.
 type target struct {
 	measure, benchmark, metric, unit string
-	// bound is "≤" or "≥", or empty if the metric is only reported.
+	// bound is "≤" or "≥".
 	bound string
 	limit float64
 }
 
 var targets = []target{
-	{"Durable 1 KiB tenant creates by 64 clients, against ConfigMaps in kube-apiserver and etcd", "TenantCreates", "x-kubernetes", "×", "≥", 2},
+	{"Durable 1 KiB tenant creates by 64 clients, against ConfigMaps in kube-apiserver and etcd", "TenantCreates", "x-kubernetes", "×", "≥", 2.5},
 	{"… memory afterward", "TenantCreates", "memory/kubernetes", "×", "≤", 0.5},
 	{"CPU at rest, 20,000 tenants without machines", "IdleTenants", "idle-cpu-%", "%", "≤", 2},
 	{"CPU at rest, 30 tenants of 10 machines", "IdleMachines", "idle-cpu-%", "%", "≤", 3},
@@ -58,7 +58,7 @@ var targets = []target{
 	{"… peak memory", "Region", "peak-anon-MiB", "MiB", "≤", 500},
 	{"Console list page with 10,000 objects", "ConsoleList", "page-ms", "ms", "≤", 100},
 	{"Creates over HTTPS on PostgreSQL, against SQLite", "PostgresCreates/https_loopback", "x-sqlite", "×", "≥", 0.5},
-	{"… at a round trip of 1 ms", "PostgresCreates/https_1ms", "x-sqlite", "×", "", 0},
+	{"… at a round trip of 1 ms", "PostgresCreates/https_1ms", "x-sqlite", "×", "≥", 0.25},
 	{"Leader failover after kill -9", "Failover", "failover-s", "s", "≤", 15},
 	{"… acknowledged writes lost", "Failover", "lost-writes", "", "≤", 0},
 }
@@ -94,10 +94,8 @@ func report(out io.Writer, in io.Reader) error {
 	}
 	fmt.Fprint(out, "| Measure | Benchmark | Target | Result |\n| --- | --- | --- | --- |\n")
 	for _, t := range targets {
-		goal, result := "none", "not measured"
-		if t.bound != "" {
-			goal = t.bound + " " + t.format(t.limit)
-		}
+		goal := t.bound + " " + t.format(t.limit)
+		result := "not measured"
 		if value, ok := values[key{t.benchmark, t.metric}]; ok {
 			result = t.format(value)
 			if t.missedBy(value) {
@@ -111,14 +109,10 @@ func report(out io.Writer, in io.Reader) error {
 
 // missedBy reports whether value is on the wrong side of the limit.
 func (t target) missedBy(value float64) bool {
-	switch t.bound {
-	case "≤":
+	if t.bound == "≤" {
 		return value > t.limit
-	case "≥":
-		return value < t.limit
-	default:
-		return false
 	}
+	return value < t.limit
 }
 
 // format rounds to three significant digits.
