@@ -82,7 +82,7 @@ func (f *fakeSecrets) publish(tenant string, s *talos.Secrets) {
 	f.tenants[tenant] = s
 }
 
-// count returns the number of calls to TenantSecrets. Every probe makes at least one.
+// count returns the number of calls to TenantSecrets. Every probe of a tenant makes at least one.
 func (f *fakeSecrets) count() int {
 	f.mu.Lock()
 	defer f.mu.Unlock()

@@ -129,6 +129,34 @@ func TestNoWritesAtRest(t *testing.T) {
 	})
 }
 
+func TestReadyMachineIsComparedOnlyAfterAChange(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		r := newFixture(t)
+		c := r.createCluster("prod", r.machines(1), 1)
+		r.secrets.publish("prod", c.secrets)
+		applier := newFakeApplier(r, 0)
+		r.run(reconcile.New(r.store, nil, nil), applier, proberName)
+		stopStatus := r.run(reconcile.New(r.store, nil, nil), applier, "status")
+		r.configure(c)
+		r.untilMachine(c.cp[0], "Ready", func(s cloudv1.MachineStatus) bool {
+			return ready(s) && cluster.Condition(s.Conditions, meta.ConditionReady).Status == meta.ConditionTrue
+		})
+
+		stopStatus() // It reads the secrets too.
+		before := r.secrets.count()
+		<-time.After(time.Minute)
+		if n := r.secrets.count() - before; n != 0 {
+			t.Errorf("the prober read the secrets %d times at rest, want 0", n)
+		}
+
+		tenant := r.tenant("prod")
+		tenant.Spec.KubernetesVersion = "1.35.1"
+		r.update(func(tx store.Tx) error { return cloud.Tenants.Update(tx, tenant) })
+		r.run(reconcile.New(r.store, nil, nil), applier, "status")
+		r.untilMachine(c.cp[0], "outdated", func(s cloudv1.MachineStatus) bool { return !s.ConfigUpToDate })
+	})
+}
+
 func TestProbeForeignMachine(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r := newFixture(t)

@@ -7,6 +7,7 @@ import (
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/access"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
@@ -158,6 +159,12 @@ func (c *connection) refresh(ctx context.Context) error {
 func (p *Prober) upToDate(ctx context.Context, m *cloud.Machine, digest string) bool {
 	if digest == "" {
 		return false
+	}
+	// Package status has already compared the digest of a Ready machine. The condition turns False when
+	// the desired configuration changes, and that write causes another probe.
+	ready := cluster.Condition(m.Status.Conditions, meta.ConditionReady).Status == meta.ConditionTrue
+	if ready && m.Status.ConfigUpToDate && digest == m.Status.ConfigDigest {
+		return true
 	}
 	desired, err := p.desired(ctx, m)
 	if err != nil {
