@@ -53,12 +53,20 @@ func (t Timing) WithDefaults() Timing {
 	}
 }
 
+// ticksPerInterval is the number of instants in each ProbeInterval at which normal probes start.
+const ticksPerInterval = 10
+
 // NextProbe returns the normal or the fast probe interval, with 20% jitter. The fast one grows with
 // the time that the last probe took, so that probes do not starve a slow machine while it boots.
+// The normal one is shortened to end on a tick, so that an idle server wakes once for many probes.
 func (t Timing) NextProbe(fast bool, took time.Duration) time.Duration {
-	d := t.ProbeInterval
 	if fast {
-		d = min(d, max(t.FastProbeInterval, 4*took))
+		return jitter(min(t.ProbeInterval, max(t.FastProbeInterval, 4*took)))
 	}
+	now := time.Now()
+	return now.Add(jitter(t.ProbeInterval)).Truncate(t.ProbeInterval / ticksPerInterval).Sub(now)
+}
+
+func jitter(d time.Duration) time.Duration {
 	return time.Duration(float64(d) * (0.8 + 0.4*rand.Float64()))
 }
