@@ -35,6 +35,10 @@ const (
 	EtcdLeaveTimeout = 90 * time.Second
 )
 
+// receiveWindow is how many bytes a machine may send ahead of the reader. It lets an etcd snapshot
+// arrive at 40 MiB/s over a round trip of 100 ms.
+const receiveWindow = 4 << 20
+
 // Credentials are PEM-encoded admin credentials for a cluster's Talos API.
 type Credentials struct {
 	CA, Certificate, Key []byte
@@ -133,6 +137,9 @@ func newClient(address string, secured bool, t *tls.Config, connect Dialer) (*Cl
 		grpc.WithUnaryInterceptor(checkConfigSize),
 		grpc.WithStreamInterceptor(checkStreamedConfigSize),
 		grpc.WithSharedWriteBuffer(true),
+		// To size the windows dynamically, gRPC would follow each response with a ping.
+		grpc.WithStaticStreamWindowSize(receiveWindow),
+		grpc.WithStaticConnWindowSize(receiveWindow),
 		grpc.WithDisableServiceConfig(),
 	)
 	if err != nil {
