@@ -105,7 +105,7 @@ func (s *Server) buildAtlas(ctx context.Context) error {
 		return err
 	}
 	balancers := &loadbalancers.Controller{
-		Store: s.Store, Logger: s.Logger, Mesh: s.atlas.mesh, RecordKey: s.rootKey.PermanentKey("freehold atlas load balancer key"), OwnerExists: isTenantUID,
+		Store: s.Store, Logger: s.Logger, Mesh: s.atlas.mesh, RecordKeys: s.recordKeys("freehold atlas load balancer key"), OwnerExists: isTenantUID,
 	}
 	if err := balancers.Add(s.controllers); err != nil {
 		return err
@@ -192,11 +192,15 @@ func (s *Server) newSyncer(machines *vms.Controller, disks *volumes.Controller, 
 	return hosts.NewSyncer(hosts.Config{
 		Store: s.Store, Connect: s.atlas.connect, Logger: s.Logger, Mesh: s.atlas.mesh, Observe: machines.Observe, ObserveVolumes: disks.Observe,
 		CA: s.atlas.ca, Version: s.config.Version,
-		TrustedKey: s.atlas.signer.TrustedKey(), RosterKey: s.rootKey.PermanentKey("freehold atlas roster key"), Balancers: balancers,
+		TrustedKey: s.atlas.signer.TrustedKey(), RosterKeys: s.recordKeys("freehold atlas roster key"), Balancers: balancers,
 		Endpoints: func(ctx context.Context, publish func([]metalv1.ManagementEndpoints)) error {
 			return followTalosEndpoints(ctx, s.Store, s.Logger, s.atlas.mesh, publish)
 		},
 	})
+}
+
+func (s *Server) recordKeys(use string) atlas.RecordKeys {
+	return atlas.RecordKeys{Current: s.rootKey.Key(use), Retired: s.rootKey.RetiredKeys(use)}
 }
 
 func (s *Server) setMesh(ctx context.Context) (err error) {

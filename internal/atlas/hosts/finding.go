@@ -109,7 +109,7 @@ func (d *dossier) unproven(entry *atlas.HostEntry, probeErr error) string {
 	case probeErr != nil:
 		return fmt.Sprintf("the host does not respond at %s, so it cannot prove its identity; start metald on it, or %s", entry.API, join)
 	case !d.rejoined():
-		return "the host was never configured after it joined; " + join
+		return "the host was never configured after it joined, or only under an earlier root key; " + join
 	}
 	return ""
 }

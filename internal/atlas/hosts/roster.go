@@ -22,13 +22,10 @@ type roster struct {
 // maxRosterRemovals is how many of the latest removals a roster lists.
 const maxRosterRemovals = 256
 
-// encode returns the roster with its signature.
-func (r *roster) encode(key []byte) (string, error) { return atlas.EncodeSigned(key, r) }
-
-// decodeRoster returns the roster in record. It is empty unless it was signed with key.
-func decodeRoster(key []byte, record string) *roster {
+// decodeRoster returns the roster in record. It is empty unless the current key has signed it.
+func decodeRoster(keys atlas.RecordKeys, record string) *roster {
 	r := &roster{}
-	if !atlas.DecodeSigned(key, record, r) {
+	if !keys.Decode(record, r) {
 		return &roster{}
 	}
 	return r

@@ -208,7 +208,7 @@ func (s *Syncer) hear(ctx context.Context, name string, client *metal.Client) (*
 	// No server has configured a peer whose name is not valid for a host.
 	peers := slices.DeleteFunc(region.WireGuardPeers, func(p metalv1.Peer) bool { return len(hostInfo.CheckName(p.Node)) > 0 })
 	return &testimony{
-		host: name, roster: decodeRoster(s.config.RosterKey, region.Record), peers: peers, zones: region.NameZones, balancers: region.LoadBalancers,
+		host: name, roster: decodeRoster(s.config.RosterKeys, region.Record), peers: peers, zones: region.NameZones, balancers: region.LoadBalancers,
 	}, nil
 }
 
@@ -240,7 +240,7 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 		return nil, fmt.Errorf("read the server's database: %w", err)
 	}
 	sync := metalv1.Sync{WireGuardPeers: x.table.peers(x.name, x.config.Mesh, h)}
-	if sync.Record, err = x.table.rosterFor(x.name, h).encode(x.config.RosterKey); err != nil {
+	if sync.Record, err = x.config.RosterKeys.Encode(x.table.rosterFor(x.name, h)); err != nil {
 		return nil, err
 	}
 	sync.ManagementEndpoints = x.table.managementEndpoints(sync.WireGuardPeers)
@@ -311,7 +311,7 @@ func (x *session) sendRemoval(ctx context.Context) error {
 	if err != nil {
 		return fmt.Errorf("read the server's database: %w", err)
 	}
-	record, err := (&roster{Removed: removals{x.name: h.removed[x.name]}}).encode(x.config.RosterKey)
+	record, err := x.config.RosterKeys.Encode(&roster{Removed: removals{x.name: h.removed[x.name]}})
 	if err != nil {
 		return err
 	}

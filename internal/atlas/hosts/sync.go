@@ -39,8 +39,8 @@ type Config struct {
 	Mesh netip.Prefix
 	// TrustedKey verifies console tokens and migration grants.
 	TrustedKey metalv1.TrustedKey
-	// RosterKey signs the list of hosts that each host keeps. It must be the same after a restore.
-	RosterKey []byte
+	// RosterKeys signs the list of hosts that each host keeps.
+	RosterKeys atlas.RecordKeys
 	// Observe receives the VMs of a host whenever it reports them, about every 5 seconds. It is
 	// called concurrently for different hosts, and must not block.
 	Observe func(host string, vms []metalv1.VMReport)

@@ -24,7 +24,7 @@ import (
 func (f *fixture) config() Config {
 	return Config{
 		Store: f.Store, Connect: f.Connect, Logger: slog.New(slog.DiscardHandler), Mesh: testMesh,
-		TrustedKey: NewSigner(f.root).TrustedKey(), RosterKey: f.root.Key("roster"),
+		TrustedKey: NewSigner(f.root).TrustedKey(), RosterKeys: atlas.RecordKeys{Current: f.root.Key("roster")},
 	}
 }
 

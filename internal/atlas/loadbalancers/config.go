@@ -68,7 +68,7 @@ func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv
 			continue
 		}
 		config := hostConfig(lb, host)
-		if config.Record, err = atlas.EncodeSigned(c.RecordKey, recordOf(lb)); err != nil {
+		if config.Record, err = c.RecordKeys.Encode(recordOf(lb)); err != nil {
 			return nil, err
 		}
 		configs = append(configs, config)
@@ -130,13 +130,13 @@ func (rec record) loadBalancer() *atlas.LoadBalancer {
 }
 
 // Recover stores those of a host's load balancers that are newer than the database, as they are after a restore
-// from a backup. The next sync would otherwise revert or remove them. Those of another server keep serving,
-// and become differences.
+// from a backup. The next sync would otherwise revert or remove them. Unknown ones of another server or of an
+// earlier root key keep serving, and become differences.
 func (c *Controller) Recover(ctx context.Context, host string, found []metalv1.LoadBalancer) error {
 	var foreign []metalv1.LoadBalancer
 	for _, config := range found[:min(len(found), metalv1.MaxLoadBalancers)] {
 		var rec record
-		if !atlas.DecodeSigned(c.RecordKey, config.Record, &rec) {
+		if !c.RecordKeys.Decode(config.Record, &rec) {
 			wellFormed := len(validation.IsDNS1123Label(config.ID)) == 0 && config.Address.Is4() && config.MeshIPv4.Is4()
 			if wellFormed {
 				foreign = append(foreign, config)

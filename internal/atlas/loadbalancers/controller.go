@@ -44,15 +44,15 @@ type Controller struct {
 	Logger *slog.Logger
 	// Mesh is the prefix of mesh addresses.
 	Mesh netip.Prefix
-	// RecordKey signs the copies that hosts keep. It must be the same after a restore.
-	RecordKey []byte
+	// RecordKeys signs the copies that hosts keep.
+	RecordKeys atlas.RecordKeys
 	// OwnerExists reports whether the value of an owner label is the UID of a stored object.
 	OwnerExists func(r store.Reader, uid string) (bool, error)
 
 	wake    func(controller string)
 	mu      sync.Mutex
 	reports map[string][]metalv1.LoadBalancerReport
-	// foreign has, by host, the instances that this server has not signed, as they were last read.
+	// foreign has, by host, the instances that the current key has not signed, as they were last read.
 	foreign map[string][]metalv1.LoadBalancer
 }
 

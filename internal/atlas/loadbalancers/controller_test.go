@@ -53,7 +53,7 @@ func run(t *testing.T, test func(*testing.T, *fixture)) {
 
 func (f *fixture) start() {
 	logger := slog.New(slog.DiscardHandler)
-	f.controller = &Controller{Store: f.Store, Logger: logger, Mesh: addresses.DefaultMesh, RecordKey: []byte(f.key)}
+	f.controller = &Controller{Store: f.Store, Logger: logger, Mesh: addresses.DefaultMesh, RecordKeys: atlas.RecordKeys{Current: []byte(f.key)}}
 	f.controller.OwnerExists = func(_ store.Reader, uid string) (bool, error) { return uid == "tenant", nil }
 	stopController := f.Run(f.controller.Add)
 	syncer := hosts.NewSyncer(hosts.Config{Store: f.Store, Connect: f.Connect, Logger: logger, Mesh: addresses.DefaultMesh, Balancers: f.controller})

@@ -78,6 +78,19 @@ func TestUnknownLoadBalancerServesUntilItIsAdopted(t *testing.T) {
 	})
 }
 
+func TestKnownLoadBalancerIsSignedAgainWithNewKey(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.stop()
+		f.key = "rotated"
+		f.start()
+		f.wantNothingUnknown()
+		f.want("2 of 2", "h1", "h2", "h3")
+		if signed := f.Host("h2").LastSync().LoadBalancers[0].Record; !f.controller.RecordKeys.Decode(signed, &record{}) {
+			t.Errorf("h2 still has %s", signed)
+		}
+	})
+}
+
 func TestUnknownLoadBalancerIsDeletedOnRequest(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		before := f.replaceServer()
@@ -125,7 +138,7 @@ func TestAdoptedLoadBalancerFollowsItsVMsToAnotherNetwork(t *testing.T) {
 		former.Spec.Network = "former"
 		config := hostConfig(&former, "h1")
 		var err error
-		if config.Record, err = atlas.EncodeSigned([]byte("other"), recordOf(&former)); err != nil {
+		if config.Record, err = (atlas.RecordKeys{Current: []byte("other")}).Encode(recordOf(&former)); err != nil {
 			t.Fatal(err)
 		}
 		resolve := func(tx store.Tx) error {
@@ -158,7 +171,7 @@ func TestUnknownLoadBalancerDisplacesNothing(t *testing.T) {
 			config := hostConfig(rec.loadBalancer(), "h1")
 			config.ID = "forged"
 			f.View(func(r store.Reader) (err error) {
-				if config.Record, err = atlas.EncodeSigned([]byte("other"), rec); err != nil {
+				if config.Record, err = (atlas.RecordKeys{Current: []byte("other")}).Encode(rec); err != nil {
 					return err
 				}
 				finding, err := f.controller.finding(r, unknownBalancer{{config: config}, {config: config, record: untrustedRecord(config)}})

@@ -126,8 +126,8 @@ func (r *Root) Load(db store.Reader) error {
 	return nil
 }
 
-// RetiredKeys returns what [Root.Key] returned before each rotation, newest first. Use these keys only
-// to read data that is outside the database, and so cannot be resealed.
+// RetiredKeys returns what [Root.Key] returned before each rotation, newest first. They may have leaked,
+// so their signatures prove nothing. Use them only for data that is outside the database, and so cannot be resealed.
 func (r *Root) RetiredKeys(use string) (keys [][]byte) {
 	for _, root := range r.retired {
 		keys = append(keys, root.Key(use))
