@@ -2,6 +2,7 @@ package identity_test
 
 import (
 	"context"
+	"encoding/json"
 	"errors"
 	"fmt"
 	"log/slog"
@@ -225,6 +226,49 @@ func TestForgedTokensAreRefused(t *testing.T) {
 			t.Errorf("%s: %+v, %v", name, p, err)
 		}
 	}
+}
+
+// TestSigningKeyGrantsNoAccess covers the holder of an earlier root key and database, who has the signing key for good.
+func TestSigningKeyGrantsNoAccess(t *testing.T) {
+	f := newFixture(t)
+	f.user("ann", identity.RoleAdmin)
+	token := f.token("ann")
+	account := identity.Account{SSOAccount: identityv1.SSOAccount{Issuer: "idp", Subject: "1", Username: "bob"}, Role: identity.RoleAdmin}
+	_, code, err := f.svc.IssueLoginCode(f.ctx, account, "challenge")
+	if err != nil {
+		t.Fatal(err)
+	}
+	// forge signs a credential for the only stored object of a kind.
+	forge := func(kind identity.CredentialKind, stored store.Kind, id func(identityv1.APITokenSpec) string) (text string) {
+		err := f.store.View(f.ctx, func(r store.Reader) error {
+			list, err := r.List(store.Query{Kind: stored.Name})
+			if err != nil {
+				return err
+			}
+			record := list.Objects[0]
+			var spec identityv1.APITokenSpec
+			if err := json.Unmarshal(record.Spec, &spec); err != nil {
+				return err
+			}
+			text, err = jwt.NewWithClaims(jwt.SigningMethodHS256, jwt.MapClaims{
+				"iss": "freehold", "exp": spec.ExpiresAt.Unix(), "sub": record.Labels[identity.LabelUser], "uid": spec.UserUID,
+				"kind": kind, "rec": record.Name, "jti": id(spec),
+			}).SignedString(deploymentKey)
+			return err
+		})
+		if err != nil {
+			t.Fatal(err)
+		}
+		return text
+	}
+	genuine := jwt.RegisteredClaims{}
+	if _, _, err := jwt.NewParser().ParseUnverified(token, &genuine); err != nil {
+		t.Fatal(err)
+	}
+	f.wantValid(forge(identity.KindToken, identity.Tokens.Kind, func(identityv1.APITokenSpec) string { return genuine.ID }))
+	f.wantInvalid(forge(identity.KindToken, identity.Tokens.Kind, func(spec identityv1.APITokenSpec) string { return spec.IDHash }))
+	// An intercepted login code still needs its verifier.
+	f.wantInvalid(forge(identity.KindSession, identity.Sessions.Kind, func(identityv1.APITokenSpec) string { return code + " challenge" }))
 }
 
 func TestTheStoreHoldsNoCredential(t *testing.T) {

@@ -30,7 +30,8 @@ type Config struct {
 	Store  store.Store
 	Logger *slog.Logger
 	// SigningKey is the 256-bit key for credentials. The default is random, so that credentials do
-	// not survive a restart.
+	// not survive a restart. The key is not enough to forge a credential, which also needs a random ID
+	// of which only the hash is stored.
 	SigningKey []byte
 	// BcryptCost is the cost of new password hashes.
 	BcryptCost int

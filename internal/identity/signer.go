@@ -74,6 +74,8 @@ func (s *signer) verify(text string) (*claims, error) {
 		return nil, fmt.Errorf("%w: invalid credential", ErrUnauthenticated)
 	case c.Subject == "" || c.ID == "" || c.Record == "":
 		return nil, fmt.Errorf("%w: credential has missing claims", ErrUnauthenticated)
+	case strings.Contains(c.ID, " "): // see hashLoginCode
+		return nil, fmt.Errorf("%w: invalid credential", ErrUnauthenticated)
 	}
 	return &c, nil
 }
