@@ -24,8 +24,8 @@ func rotateRootKeyCommand() *cobra.Command {
 		Use:   "root-key",
 		Short: "Replace the server's root key",
 		Long: `Replace the root key, encrypt the stored secrets with the new one, and end all login sessions.
-API tokens stay valid. Existing backups and etcd snapshots can still be restored; the old key cannot
-read new ones.
+API tokens stay valid, but nodes' unused enrollment tokens are revoked. Existing backups and etcd
+snapshots can still be restored; the old key cannot read new ones.
 
 ` + stoppedServerHelp,
 		Example: `  freehold rotate root-key --data /var/lib/freehold

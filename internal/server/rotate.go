@@ -42,8 +42,8 @@ type Rotation struct {
 // rotatedBlob holds the time at which a key of the server was last rotated, in RFC 3339 format.
 const rotatedBlob = "system/rotated-at"
 
-// RotateRootKey replaces the root key, reseals all stored secrets and ends all sessions, in one
-// transaction. It fails if a server is running. After an interruption, call it again.
+// RotateRootKey replaces the root key, reseals all stored secrets, ends all sessions and revokes unused
+// enrollment tokens, in one transaction. It fails if a server is running. After an interruption, call it again.
 //
 // A key that the operator supplies to the server needs r.NewKeyFile, so that the new one cannot be lost.
 func RotateRootKey(ctx context.Context, r Rotation) error {
@@ -64,16 +64,15 @@ func RotateRootKey(ctx context.Context, r Rotation) error {
 			}
 		}
 		err := s.Update(ctx, func(tx store.Tx) error {
-			waiting, err := r.checkStreamNodes(tx)
-			if err != nil {
+			if err := r.checkStreamNodes(tx); err != nil {
 				return err
 			}
-			err = root.Rotate(tx, next,
+			err := root.Rotate(tx, next,
 				resealTLSKey, apply.Reseal, backups.Reseal, fleet.Reseal, hosts.Reseal, idempotency.Reseal, notify.Reseal, pools.Reseal)
 			if err != nil {
 				return err
 			}
-			return errors.Join(revokeEnrollments(tx, waiting), identity.EndSessions(tx), recordRotation(tx, "rotate-root-key"))
+			return errors.Join(revokeEnrollments(tx), identity.EndSessions(tx), recordRotation(tx, "rotate-root-key"))
 		})
 		if err != nil || r.hasExternalKey() {
 			return err
@@ -120,7 +119,7 @@ func RotateTLSKey(ctx context.Context, r Rotation) (fingerprint string, err erro
 			if err != nil {
 				return err
 			}
-			if _, err := r.checkStreamNodes(tx); err != nil {
+			if err := r.checkStreamNodes(tx); err != nil {
 				return err
 			}
 			if key, fingerprint, err = pki.RotateServingKey(current, next, time.Now()); err != nil {
@@ -223,27 +222,31 @@ func (d DataDir) checkUser() error {
 	return nil
 }
 
-// checkStreamNodes returns the VMs that have yet to enroll as stream nodes. Their user data has a token
-// and a fingerprint that a rotation invalidates, so they are an error unless r.Force is set.
-func (r Rotation) checkStreamNodes(db store.Reader) ([]string, error) {
+// checkStreamNodes returns an error if VMs have yet to enroll as stream nodes, unless r.Force is set. Their
+// user data has a token and a fingerprint that a rotation invalidates.
+func (r Rotation) checkStreamNodes(db store.Reader) error {
 	waiting, err := (&streamnodes.Service{Nodes: hubNodes{}}).Unenrolled(db)
 	if err != nil || len(waiting) == 0 || r.Force {
-		return waiting, err
+		return err
 	}
-	return nil, fmt.Errorf("these VMs have yet to enroll as stream nodes, and could not do so afterward: %s; "+
+	return fmt.Errorf("these VMs have yet to enroll as stream nodes, and could not do so afterward: %s; "+
 		"start the server and wait for them, or add --force and then replace them or enroll them by hand", atlas.Abbreviate(waiting, 10))
 }
 
-// revokeEnrollments revokes the enrollment tokens of the named nodes.
-func revokeEnrollments(tx store.Tx, names []string) error {
-	for _, name := range names {
-		node, err := hub.Nodes.Get(tx, name)
-		if err == nil {
-			node.Status.Enrollment = nil
-			err = hub.Nodes.Update(tx, node)
+// revokeEnrollments revokes the unused enrollment tokens. The old root key derives those of VMs, and decrypts
+// the others from the responses that are stored for retries.
+func revokeEnrollments(tx store.Tx) error {
+	nodes, _, err := hub.Nodes.List(tx, store.Query{})
+	if err != nil {
+		return fmt.Errorf("list nodes: %w", err)
+	}
+	for _, node := range nodes {
+		if e := node.Status.Enrollment; e == nil || e.UsedBy != "" {
+			continue
 		}
-		if err != nil {
-			return fmt.Errorf("revoke the enrollment token of node %s: %w", name, err)
+		node.Status.Enrollment = nil
+		if err := hub.Nodes.Update(tx, node); err != nil {
+			return fmt.Errorf("revoke the enrollment token of node %s: %w", node.Name, err)
 		}
 	}
 	return nil

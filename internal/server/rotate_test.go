@@ -12,6 +12,7 @@ import (
 	"strings"
 	"testing"
 
+	agentv1 "freehold.dev/freehold/api/agent"
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/api/meta"
@@ -139,6 +140,10 @@ func TestRotateRootKey(t *testing.T) {
 		t.Error("a retried request got another response")
 	}
 	api.Do(http.MethodGet, "/api/v1/audit", nil).WantBody("rotate-root-key")
+	s.RawClient(t, "").Do(http.MethodPost, "/agent/v1/enroll", agentv1.EnrollRequest{
+		NodeID: "edge", EnrollmentToken: enrollment, PublicKey: base64.StdEncoding.EncodeToString(bytes.Repeat([]byte{9}, 32)),
+		BootID: "boot-1", BootSeq: 1, AgentVersion: "v1", ProtocolVersion: agentv1.ProtocolVersion,
+	}).Want(http.StatusForbidden)
 }
 
 // TestEverySealedValueIsResealed fails when a package starts to seal values, but the rotation omits them.
