@@ -160,6 +160,12 @@ func DeleteLocalVM(ctx context.Context, socketPath, id string, force bool) error
 	return err
 }
 
+// AllowLocalManagement gives a VM management access. It connects like [OpenLocalConsole].
+func AllowLocalManagement(ctx context.Context, socketPath, id string) error {
+	_, err := local(socketPath).do(ctx, http.MethodPut, vmPath(id)+"/management-access", nil, nil)
+	return err
+}
+
 func local(socketPath string) *Client {
 	transport := &http.Transport{
 		DisableKeepAlives: true,

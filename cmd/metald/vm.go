@@ -71,8 +71,34 @@ func vmCommand() *cobra.Command {
 		PersistentPreRunE: func(cmd *cobra.Command, _ []string) error { return settings.Load(cmd, envPrefix, &cfg) },
 	}
 	settings.DataDirFlag(cmd.PersistentFlags(), "base-dir", defaultBaseDir, `data directory of the host (--data for "metald dev")`)
-	cmd.AddCommand(list, describe, attach, deleteVMCommand(&cfg))
+	cmd.AddCommand(list, describe, attach, allowManagementCommand(&cfg), deleteVMCommand(&cfg))
 	return cmd
+}
+
+func allowManagementCommand(cfg *daemon.Config) *cobra.Command {
+	return &cobra.Command{
+		Use: "allow-management ID", Short: "Let a server in a virtual machine reach its hosts", Args: cobra.ExactArgs(1),
+		Long: `Give a virtual machine management access. This is for a server that runs in that VM, and so cannot
+reach this host to do it. Also set spec.managementAccess on the server.`,
+		RunE: func(cmd *cobra.Command, args []string) error {
+			if _, err := daemon.ReadVMs(cmd.Context(), cfg.BaseDir, args[0]); err != nil {
+				return err
+			}
+			ctx, cancel := context.WithTimeout(cmd.Context(), time.Minute)
+			defer cancel()
+			_, err := fspath.Socket(console.SocketPath(cfg.BaseDir), func(address string) (struct{}, error) {
+				return struct{}{}, metal.AllowLocalManagement(ctx, address, args[0])
+			})
+			if errors.Is(err, os.ErrNotExist) {
+				return errors.New("metald is not running; start it to change a virtual machine")
+			}
+			if err != nil {
+				return fmt.Errorf("give management access to %s: %w", args[0], err)
+			}
+			_, err = fmt.Fprintf(cmd.OutOrStdout(), "virtual machine %s has management access\n", args[0])
+			return err
+		},
+	}
 }
 
 func deleteVMCommand(cfg *daemon.Config) *cobra.Command {

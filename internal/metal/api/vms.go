@@ -121,6 +121,11 @@ func (s *Server) createVM(ctx context.Context, in *vmInput[metalv1.VMSpec]) (*vm
 }
 
 func (s *Server) setPower(ctx context.Context, in *vmInput[metalv1.Power]) (*vmOutput, error) {
+	if in.Body.State != metalv1.PowerRunning {
+		if err := s.refuseIfCaller(ctx, in.ID, "start the VM again, which has kept running"); err != nil {
+			return nil, err
+		}
+	}
 	return s.accepted(s.VMs.SetPower(ctx, in.ID, in.Body.State))
 }
 
@@ -149,7 +154,11 @@ func (s *Server) setDevices(ctx context.Context, in *vmInput[metalv1.DeviceUpdat
 }
 
 func (s *Server) setNetwork(ctx context.Context, in *vmInput[metalv1.NetworkReplacement]) (*vmOutput, error) {
-	return s.accepted(s.VMs.SetNetwork(ctx, in.ID, metalv1.NetworkSpec(in.Body)))
+	spec := metalv1.NetworkSpec(in.Body)
+	if err := s.checkNetworkKeepsCaller(ctx, in.ID, spec); err != nil {
+		return nil, err
+	}
+	return s.accepted(s.VMs.SetNetwork(ctx, in.ID, spec))
 }
 
 func (s *Server) setSSHKeys(ctx context.Context, in *vmInput[metalv1.SSHKeys]) (*vmOutput, error) {
@@ -177,6 +186,9 @@ func (s *Server) setManifest(ctx context.Context, in *vmInput[metalv1.Manifest])
 }
 
 func (s *Server) deleteVM(ctx context.Context, in *FencedVM) (*vmOutput, error) {
+	if err := s.refuseIfCaller(ctx, in.ID, "move the server to another machine, from which the deletion continues"); err != nil {
+		return nil, err
+	}
 	r, err := s.VMs.Get(ctx, in.ID)
 	if err == nil {
 		err = s.VMs.Delete(ctx, in.ID)

@@ -58,6 +58,8 @@ type Config struct {
 	OpenDisplay func(ctx context.Context, id string) (net.Conn, error)
 	// DeleteVM deletes a VM on a request to the local socket. force overrides a migration's lock.
 	DeleteVM func(ctx context.Context, id string, force bool) error
+	// AllowManagement gives a VM management access on a request to the local socket.
+	AllowManagement func(ctx context.Context, id string) error
 	// Logger and Registry are optional.
 	Logger   *slog.Logger
 	Registry prometheus.Registerer

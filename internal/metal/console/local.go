@@ -25,7 +25,7 @@ const listenRetry = 5 * time.Second
 // SocketPath returns the path of the local console socket, which only root can open.
 func SocketPath(baseDir string) string { return filepath.Join(baseDir, "console.sock") }
 
-// serveLocal serves consoles and the deletion of VMs on the local socket. It requires no token,
+// serveLocal serves the commands of "metald vm" on the local socket. It requires no token,
 // because anyone who can open the socket can also read and erase the disks.
 func (b *Broker) serveLocal(ctx context.Context) error {
 	l, err := listenLocal(SocketPath(b.cfg.BaseDir))
@@ -63,6 +63,14 @@ func (b *Broker) serveLocal(ctx context.Context) error {
 			return
 		}
 		b.cfg.Logger.InfoContext(r.Context(), "virtual machine deleted on the local socket", "vm", r.PathValue("id"), "force", force)
+		w.WriteHeader(http.StatusAccepted)
+	})
+	mux.HandleFunc("PUT /v1/vms/{id}/management-access", func(w http.ResponseWriter, r *http.Request) {
+		if err := b.cfg.AllowManagement(r.Context(), r.PathValue("id")); err != nil {
+			failLocal(w, err)
+			return
+		}
+		b.cfg.Logger.InfoContext(r.Context(), "management access granted on the local socket", "vm", r.PathValue("id"))
 		w.WriteHeader(http.StatusAccepted)
 	})
 	return rest.Serve(ctx, l, mux, rest.ServeOptions{Logger: b.cfg.Logger})

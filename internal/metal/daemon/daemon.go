@@ -320,6 +320,10 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 	d.consoles = console.New(console.Config{
 		Store: d.store, BaseDir: cfg.BaseDir, Dial: d.network.Dial, Keys: d.guests, Logger: d.logger, Registry: registry,
 		OpenDisplay: d.hypervisor.OpenDisplay,
+		AllowManagement: func(ctx context.Context, id string) error {
+			defer wake(id)
+			return d.vms.AllowManagement(ctx, id)
+		},
 		DeleteVM: func(ctx context.Context, id string, force bool) error {
 			err := d.vms.Delete(ctx, id)
 			if force && errors.Is(err, vm.ErrConflict) {

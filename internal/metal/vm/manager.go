@@ -408,6 +408,15 @@ func (m *Manager) SetNetwork(ctx context.Context, id string, n metalv1.NetworkSp
 	})
 }
 
+// AllowManagement gives a VM management access, and leaves the rest of its network as it is.
+func (m *Manager) AllowManagement(ctx context.Context, id string) error {
+	_, err := m.update(ctx, id, func(_ store.Tx, r *Record) error {
+		r.Spec.Network.ManagementAccess = true
+		return nil
+	})
+	return err
+}
+
 // SetVolumes replaces the volumes. It returns ErrConflict if one is missing, is not ready or is held by
 // another VM. The change does not require a restart.
 func (m *Manager) SetVolumes(ctx context.Context, id string, volumes []metalv1.VolumeAttachment) (*Record, error) {
