@@ -20,7 +20,7 @@ var (
 // Errors of agent requests.
 var (
 	// ErrInvalidEnrollment deliberately does not reveal why the token was rejected.
-	ErrInvalidEnrollment = errors.New("enrollment token is invalid, expired or already used, or predates a restore; create a new one with freehold enroll node")
+	ErrInvalidEnrollment = errors.New("enrollment token is invalid, expired or already used, or predates a restore or a new root key; create a new one with freehold enroll node")
 	ErrInvalidNodeToken  = errors.New("node token is invalid, expired, revoked, used up or suspended by a restore; create a new one with freehold create node-token")
 	ErrNameTaken         = errors.New("a node with this name exists, and a node token cannot replace it; choose another name with --node, or use freehold enroll node")
 	// ErrNotEnrolled means that the node was deleted or has a newer credential.
