@@ -145,7 +145,7 @@ func (s *shared) ifHeld(a netip.Addr, send func() error) error {
 func (s *shared) announceAgain(a netip.Addr) error {
 	return s.ifHeld(a, func() (err error) {
 		for _, link := range s.inspectLAN().uplinks {
-			err = errors.Join(err, s.network.host.do(func() error { return announce(link.Link, a) }))
+			err = errors.Join(err, s.network.host.announce(link.Link, a))
 		}
 		return err
 	})

@@ -299,7 +299,7 @@ func TestEnsureIsIdempotent(t *testing.T) {
 			if all[i], err = q.generation(); err != nil {
 				t.Fatal(err)
 			}
-			q.close()
+			_ = q.close()
 		}
 		return all
 	}

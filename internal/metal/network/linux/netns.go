@@ -9,10 +9,15 @@ import (
 	"path/filepath"
 	"runtime"
 
+	"golang.org/x/sync/errgroup"
 	"golang.org/x/sys/unix"
 )
 
-const selfNamespace = "/proc/self/ns/net"
+const (
+	selfNamespace = "/proc/self/ns/net"
+	// maxClosing limits the threads that closeLater occupies for one namespace.
+	maxClosing = 4
+)
 
 // namespace is an open network namespace. Its inode is not reused while it is open.
 type namespace struct {
@@ -20,6 +25,8 @@ type namespace struct {
 	inode uint64
 	// isSelf is true for the namespace of this process.
 	isSelf bool
+	// closing runs the calls of closeLater.
+	closing errgroup.Group
 }
 
 // openNamespace returns os.ErrNotExist if path is missing or, after an interrupted creation, has no
@@ -39,10 +46,18 @@ func openNamespace(path string) (*namespace, error) {
 		_ = unix.Close(fd)
 		return nil, err
 	}
-	return &namespace{fd, st.Ino, path == selfNamespace}, nil
+	n := &namespace{fd: fd, inode: st.Ino, isSelf: path == selfNamespace}
+	n.closing.SetLimit(maxClosing)
+	return n, nil
 }
 
+// closeLater closes a socket of the namespace in the background. The kernel waits for an RCU grace period, often
+// over 10 ms, when it closes a packet socket, or any netfilter socket after a change to nftables. The socket's work
+// has taken effect by then, so a guest that is starting or paused for a migration need not wait.
+func (n *namespace) closeLater(closeSocket func() error) { n.closing.Go(closeSocket) }
+
 func (n *namespace) close() {
+	_ = n.closing.Wait() // a socket is released even if closing it fails
 	_ = unix.Close(n.fd)
 	n.fd = -1
 }

@@ -37,8 +37,9 @@ func inetTable(name string) *nftables.Table {
 	return &nftables.Table{Name: name, Family: nftables.TableFamilyINet}
 }
 
+// newRuleset returns a ruleset whose connection the caller must close.
 func (n *namespace) newRuleset(table *nftables.Table) (*ruleset, error) {
-	conn, err := nftables.New(nftables.WithNetNSFd(n.fd), nftables.WithSockOptions(growBuffers))
+	conn, err := nftables.New(nftables.AsLasting(), nftables.WithNetNSFd(n.fd), nftables.WithSockOptions(growBuffers))
 	if err != nil {
 		return nil, fmt.Errorf("open nftables: %w", err)
 	}
@@ -109,7 +110,7 @@ func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.
 	if err != nil {
 		return nil, fmt.Errorf("open nftables: %w", err)
 	}
-	defer q.close()
+	defer n.closeLater(q.close)
 	if prev != nil && prev.digest == digest {
 		generation, err := q.generation()
 		if err != nil {
@@ -132,6 +133,7 @@ func (n *namespace) ensureTable(name string, prev *appliedTable, digest [sha256.
 	if err != nil {
 		return nil, err
 	}
+	defer n.closeLater(r.conn.CloseLasting)
 	build(r)
 	if r.err != nil {
 		return nil, fmt.Errorf("write table %s: %w", name, r.err)
@@ -162,7 +164,7 @@ func (n *namespace) queryTables() (*nftQuery, error) {
 	return &nftQuery{conn}, nil
 }
 
-func (t *nftQuery) close() { _ = t.conn.Close() }
+func (t *nftQuery) close() error { return t.conn.Close() }
 
 func (t *nftQuery) request(family nftables.TableFamily, message uint16, flags nl.HeaderFlags, attributes ...nl.Attribute) ([]nl.Message, error) {
 	data, err := nl.MarshalAttributes(attributes)

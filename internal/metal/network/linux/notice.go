@@ -45,7 +45,7 @@ func (s *shared) sendNotices() (err error) {
 func (s *shared) notify(claim epochClaim) error {
 	notices, err := s.planNotices(claim)
 	for _, n := range notices {
-		sendErr := s.network.host.do(func() error { return broadcast(n.link, n.etherType, n.payload) })
+		sendErr := s.network.host.broadcast(n.link, n.etherType, n.payload)
 		if sendErr != nil {
 			err = errors.Join(err, fmt.Errorf("send the epoch of %s on %s: %w", claim.Link, n.link.Attrs().Name, sendErr))
 			continue

@@ -265,7 +265,7 @@ func TestNoticeAffectsOnlyItsSegment(t *testing.T) {
 		v, err := from.view()
 		pathtest.Must(t, err)
 		defer v.Close()
-		pathtest.Must(t, from.do(func() error { return broadcast(v.links["eth0"], etherType, payload) }))
+		pathtest.Must(t, from.broadcast(v.links["eth0"], etherType, payload))
 	}
 
 	send(m.outside, unix.ETH_P_8021Q, inVLAN10(unix.ETH_P_ARP, probe))

@@ -453,7 +453,7 @@ func (s *shared) ensureProxyARP(a netip.Addr) error {
 			if yielded, err := s.hasYielded(a); err != nil || yielded {
 				return err
 			}
-			return announce(link, a)
+			return s.network.host.announce(link, a)
 		})
 		if err != nil {
 			return fmt.Errorf("set up proxy ARP for %s: %w", a, err)
