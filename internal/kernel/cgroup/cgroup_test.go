@@ -113,6 +113,9 @@ func TestV2(t *testing.T) {
 		if got := g.ProcsFiles(); !slices.Equal(got, []string{filepath.Join(dir, "cgroup.procs")}) {
 			t.Errorf("ProcsFiles = %v", got)
 		}
+		if got := g.ExecFiles(); !slices.Equal(got, g.ProcsFiles()) {
+			t.Errorf("ExecFiles = %v", got)
+		}
 		if got := r.Self().ProcsFiles(); !slices.Equal(got, []string{filepath.Join(mount, own, "cgroup.procs")}) {
 			t.Errorf("Self().ProcsFiles = %v", got)
 		}

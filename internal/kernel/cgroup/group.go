@@ -136,10 +136,22 @@ func (g Group) limitV2(l Limits) error {
 }
 
 // ProcsFiles returns the files to which a process writes its PID to join the group.
-func (g Group) ProcsFiles() []string {
+func (g Group) ProcsFiles() []string { return g.files("cgroup.procs") }
+
+// ExecFiles returns the files to which a thread writes "0", so that the programs that it then starts or executes
+// run in the group. The other threads of its process may stay behind: moving a whole process waits for an RCU grace
+// period, often over 10 ms, which only cgroup v1 can avoid.
+func (g Group) ExecFiles() []string {
+	if g.isV2() {
+		return g.ProcsFiles()
+	}
+	return g.files("tasks")
+}
+
+func (g Group) files(name string) []string {
 	var files []string
 	for _, dir := range g.dirs {
-		files = append(files, filepath.Join(dir, "cgroup.procs"))
+		files = append(files, filepath.Join(dir, name))
 	}
 	slices.Sort(files)
 	return slices.Compact(files)

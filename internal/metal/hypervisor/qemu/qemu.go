@@ -528,7 +528,7 @@ func (h *Hypervisor) prepare(m vm.Machine) (err error) {
 		if err := group.Create(limits(m)); err != nil {
 			return fmt.Errorf("set CPU and memory limits: %w", err)
 		}
-		p.CgroupProcs = group.ProcsFiles()
+		p.CgroupFiles = group.ExecFiles()
 	}
 	return claim.SetPlan(p)
 }

@@ -12,7 +12,6 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
-	"strconv"
 	"time"
 
 	"golang.org/x/sys/unix"
@@ -50,8 +49,8 @@ type Plan struct {
 	// Namespace is the path of the network namespace; if empty, a new one is created.
 	Namespace string `json:"namespace"`
 	Taps      []Tap  `json:"taps"`
-	// CgroupProcs are the cgroup.procs files of the cgroups to join.
-	CgroupProcs []string `json:"cgroup_procs"`
+	// CgroupFiles are the files that move a thread into the VM's cgroups when it writes "0" to them.
+	CgroupFiles []string `json:"cgroup_files"`
 	// Sockets are the paths of the Unix sockets to listen on.
 	Sockets []string `json:"sockets"`
 	// SocketOwner is the only user that can connect to them.
@@ -175,7 +174,7 @@ func Main(arguments []string, stderr io.Writer) int {
 }
 
 func launch(dir string) error {
-	// The network namespace is per thread, so setns and exec must run on the same one.
+	// The network namespace and v1 cgroups are per thread, so the thread that joins them must start every program.
 	runtime.LockOSThread()
 	dir, err := fspath.Abs(dir)
 	if err != nil {
@@ -213,8 +212,8 @@ func launch(dir string) error {
 	if len(p.Argv) == 0 || p.UID <= 0 || p.GID <= 0 {
 		return errors.New("plan: a command and a non-root user and group are required")
 	}
-	for _, path := range p.CgroupProcs {
-		if err := os.WriteFile(path, []byte(strconv.Itoa(os.Getpid())), 0); err != nil {
+	for _, path := range p.CgroupFiles {
+		if err := os.WriteFile(path, []byte("0"), 0); err != nil {
 			return fmt.Errorf("join cgroup: %w", err)
 		}
 	}

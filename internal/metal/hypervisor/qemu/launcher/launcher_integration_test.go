@@ -30,7 +30,7 @@ func TestLaunchErrors(t *testing.T) {
 		{func(p *Plan) { p.Namespace = "/nowhere" }, "enter network namespace: open /nowhere: no such file"},
 		{func(p *Plan) { p.Namespace = "/etc/passwd" }, "enter network namespace: invalid argument"},
 		{func(p *Plan) { p.Taps = []Tap{{Name: "tap0", FD: TapFD, Queues: 1}} }, "open tap device tap0: look up device: no such device"},
-		{func(p *Plan) { p.CgroupProcs = []string{"/nowhere/cgroup.procs"} }, "join cgroup"},
+		{func(p *Plan) { p.CgroupFiles = []string{"/nowhere/cgroup.procs"} }, "join cgroup"},
 		{func(p *Plan) { p.Sockets = []string{"/nowhere/qmp.sock"} }, "listen on /nowhere/qmp.sock"},
 	} {
 		p := good
