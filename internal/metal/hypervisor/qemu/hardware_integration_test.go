@@ -48,7 +48,14 @@ exec %s "$@"
 	if err := errors.Join(os.WriteFile(wrapper, []byte(script), 0o755), os.Chmod(wrapper, 0o755)); err != nil {
 		t.Fatal(err)
 	}
-	redetect(t, r, func(c *qemu.DetectConfig) { c.Binary = wrapper })
+	device := filepath.Join(r.Config.BaseDir, "kvm")
+	if err := errors.Join(os.WriteFile(device, nil, 0o666), os.Chmod(device, 0o666)); err != nil {
+		t.Fatal(err)
+	}
+	redetect(t, r, func(c *qemu.DetectConfig) {
+		c.Binary = wrapper
+		c.KVMDevice = device
+	})
 	m := r.Machine("a", 1, diskBytes)
 	if m.Hardware.Accelerator != vm.TCG {
 		t.Fatalf("hardware without KVM = %+v", m.Hardware)
@@ -60,7 +67,14 @@ exec %s "$@"
 	if err := r.Launch(t.Context(), m); !errors.Is(err, vm.ErrUnsupportedHardware) {
 		t.Fatalf("Launch without KVM or emulation = %v", err)
 	}
-	if err := os.WriteFile(loaded, nil, 0o600); err != nil {
+	// The test guest would succeed now, but is not run while only root can open the device.
+	if err := errors.Join(os.WriteFile(loaded, nil, 0o600), os.Chmod(device, 0o600)); err != nil {
+		t.Fatal(err)
+	}
+	if _, err := r.PinHardware(t.Context(), m, ""); !errors.Is(err, vm.ErrUnsupportedHardware) {
+		t.Fatalf("PinHardware without access to KVM = %v", err)
+	}
+	if err := os.Chmod(device, 0o666); err != nil {
 		t.Fatal(err)
 	}
 	hw, err := r.PinHardware(t.Context(), m, "")

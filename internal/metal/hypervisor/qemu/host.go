@@ -62,6 +62,8 @@ type DetectConfig struct {
 	Binary string
 	// UID and GID are the credentials of the KVM probe.
 	UID, GID int
+	// KVMDevice is the path at which QEMU opens KVM. It defaults to /dev/kvm.
+	KVMDevice string
 	// AllowEmulation lets VMs start while KVM is unavailable.
 	AllowEmulation bool
 	// UnsafeTPMStorage withholds TPMs, because a power loss could undo their writes.
@@ -138,13 +140,16 @@ func Detect(ctx context.Context, c DetectConfig) (Host, error) {
 
 // probeKVM runs the test guest under KVM and sets Accelerator, KVMGroups and KVMHungAt from the result.
 func (h *Host) probeKVM(ctx context.Context) {
-	groups := kvmGroups()
-	cred := syscall.Credential{Uid: uint32(h.Config.UID), Gid: uint32(h.Config.GID), Groups: toUint32s(groups)}
-	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
-	defer cancel()
 	h.Accelerator = vm.TCG
 	h.KVMGroups = nil
 	h.KVMHungAt = time.Time{}
+	groups, mayOpen := kvmAccess(cmp.Or(h.Config.KVMDevice, "/dev/kvm"), h.Config.UID)
+	if !mayOpen {
+		return // a host that emulates gets here before each launch, and QEMU takes a while to fail
+	}
+	cred := syscall.Credential{Uid: uint32(h.Config.UID), Gid: uint32(h.Config.GID), Groups: toUint32s(groups)}
+	ctx, cancel := context.WithTimeout(ctx, probeTimeout)
+	defer cancel()
 	if runsGuest(ctx, h.Binary, "kvm", cred) {
 		h.Accelerator = vm.KVM
 		h.KVMGroups = groups
@@ -219,17 +224,20 @@ func modTime(path string) time.Time {
 	return info.ModTime()
 }
 
-// kvmGroups returns the group of /dev/kvm. It returns nil if the device is missing, world-accessible or
-// owned by the root group.
-func kvmGroups() []int {
-	info, err := os.Stat("/dev/kvm")
-	if err != nil || info.Mode().Perm()&0o006 == 0o006 {
-		return nil
+// kvmAccess reports whether the user with uid may be able to open the device, and returns the group that it needs
+// for that. It returns no group if the device is world-accessible or owned by the root group.
+func kvmAccess(device string, uid int) (groups []int, mayOpen bool) {
+	var stat unix.Stat_t
+	if err := unix.Stat(device, &stat); err != nil {
+		return nil, false
 	}
-	if s, ok := info.Sys().(*syscall.Stat_t); ok && s.Gid != 0 {
-		return []int{int(s.Gid)}
+	// If the device has an ACL, the group's bits are the most that any of its entries grants.
+	groupMayOpen := stat.Mode&0o060 == 0o060
+	othersMayOpen := stat.Mode&0o006 == 0o006
+	if !othersMayOpen && stat.Gid != 0 {
+		groups = []int{int(stat.Gid)}
 	}
-	return nil
+	return groups, groupMayOpen || othersMayOpen || int(stat.Uid) == uid || uid == 0
 }
 
 func toUint32s(groups []int) []uint32 {
