@@ -40,7 +40,7 @@ const (
 	lease = 15 * time.Minute
 	// retention is how long the record of a migration that has ended is kept.
 	retention = 7 * 24 * time.Hour
-	// pollInterval is how often a wait for the VM controller or the image library is checked.
+	// pollInterval is how often a wait for the network or the image library is checked.
 	pollInterval = 10 * time.Millisecond
 
 	maxGrantBytes     = 4096
@@ -102,10 +102,39 @@ func poll(ctx context.Context, timeout time.Duration, f func() error) error {
 	}
 }
 
+// awaitVM is like poll for an f that depends only on a VM's record. It calls f as soon as that changes, because the
+// guest may be paused.
+func awaitVM(ctx context.Context, s store.Store, timeout time.Duration, id string, f func() error) error {
+	result := f()
+	if !errors.Is(result, ErrPending) || timeout <= 0 {
+		return result
+	}
+	// The watch starts with a snapshot, which covers a change since the call of f.
+	changes, err := s.Watch(ctx, 0, store.Query{Kind: vm.Records.Kind.Name, Name: id})
+	if err != nil {
+		return fmt.Errorf("watch VM %s: %w", id, err)
+	}
+	defer changes.Close()
+	waiting, cancel := context.WithTimeout(ctx, timeout)
+	defer cancel()
+	for errors.Is(result, ErrPending) {
+		_, err := changes.Next(waiting)
+		timedOut := waiting.Err() != nil && ctx.Err() == nil
+		if timedOut {
+			return f()
+		}
+		if err != nil {
+			return fmt.Errorf("watch VM %s: %w", id, err)
+		}
+		result = f()
+	}
+	return result
+}
+
 // awaitHold waits until the VM controller has applied the VM's hold, and returns the VM's record. After
 // timeout it returns ErrPending, with waitingFor in the message.
 func awaitHold(ctx context.Context, s store.Store, timeout time.Duration, id, waitingFor string) (r *vm.Record, err error) {
-	err = poll(ctx, timeout, func() error {
+	err = awaitVM(ctx, s, timeout, id, func() error {
 		r, err = vm.Load(ctx, s, id)
 		if err != nil || r.Status.Checkpoint.HoldApplied {
 			return err
@@ -117,7 +146,7 @@ func awaitHold(ctx context.Context, s store.Store, timeout time.Duration, id, wa
 
 // awaitRemoval is like awaitHold, but waits for the teardown of a VM that the migration has locked.
 func awaitRemoval(ctx context.Context, s store.Store, timeout time.Duration, id, migration string) error {
-	return poll(ctx, timeout, func() error {
+	return awaitVM(ctx, s, timeout, id, func() error {
 		r, err := vm.Load(ctx, s, id)
 		if errors.Is(err, vm.ErrNotFound) {
 			return nil

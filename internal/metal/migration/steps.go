@@ -504,7 +504,7 @@ func (a *attempt) receiveLive(ctx context.Context) error {
 // start waits until the VM is in its desired power state.
 func (a *attempt) start(ctx context.Context) error {
 	var startedAt time.Time
-	err := poll(ctx, a.Wait, func() error {
+	err := awaitVM(ctx, a.Store, a.Wait, a.vm, func() error {
 		r, err := vm.Load(ctx, a.Store, a.vm)
 		if err != nil {
 			return err

@@ -154,14 +154,19 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 				},
 			}, l.relay)
 		}
+		var connections []network.Connection
 		if err == nil {
+			// The guest is paused and opens no more connections, so list them during the handover.
+			var listing sync.WaitGroup
+			listing.Go(func() { connections = s.Connections(ctx, ref.VM) })
 			err = commit(ctx)
+			listing.Wait()
 		}
 		if err != nil {
 			err = cmp.Or(context.Cause(ctx), err)
 			return errors.Join(err, l.send(message{Error: faultOf(err)}))
 		}
-		done := message{Done: true, Sent: sent.Load(), Total: total.Load(), Connections: s.Connections(ctx, ref.VM)}
+		done := message{Done: true, Sent: sent.Load(), Total: total.Load(), Connections: connections}
 		done.FailedBootLog = s.Hypervisor.FailedBootLog(ref.VM)
 		done.Paused = time.Since(pausedAt)
 		if err := l.send(done); err != nil {
