@@ -12,13 +12,11 @@ import (
 	"os"
 	"os/exec"
 	"path/filepath"
-	"slices"
 	"testing"
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/pki"
-	"freehold.dev/freehold/internal/testkit/wait"
 )
 
 func mustSucceed(b *testing.B, errs ...error) {
@@ -79,16 +77,23 @@ func (p *pair) copyOverTLS(b *testing.B, path string) time.Duration {
 	return time.Since(start)
 }
 
-// BenchmarkLiveMigration compares the pause of a live migration with that of two QEMU processes
-// that share a disk and a Unix socket. It also reports the longest silence that a TCP peer sees.
+// BenchmarkLiveMigration compares the pause of a live migration with that of the same guest when QEMU
+// moves it by hand. It also reports the longest silence that a TCP peer sees.
 func BenchmarkLiveMigration(b *testing.B) {
+	const moves = 5
 	p := newPair(b, "--log-level", "info")
-	start := time.Now()
 	p.boot(p.a.spec(p.address))
-	bootTime := time.Since(start)
-	var pauses, silences, byHand []time.Duration
+	arguments := p.a.argumentsOf(migratingVM)
+	p.a.setPower(migratingVM, metalv1.PowerStopped)
+	p.a.waitConverged(migratingVM)
+	byHand := p.migrateByHand(b, arguments, moves)
+	p.a.setPower(migratingVM, metalv1.PowerRunning)
+	p.a.waitConverged(migratingVM)
+	p.journalAfter(len(p.journalAfter(0)))
+
+	var pauses, silences []time.Duration
 	source, destination := p.a, p.b
-	for i := range 5 {
+	for i := range moves {
 		id := fmt.Sprint("m-", i)
 		stopEcho := p.startEcho()
 		m := destination.migrate(id, from(source, metalv1.MigrationLive), metalv1.MigrationReady)
@@ -96,33 +101,6 @@ func BenchmarkLiveMigration(b *testing.B) {
 		destination.finish(id)
 		source, destination = destination, source
 	}
-	// Boot the VM once more, to get a command line that is not waiting for a migration.
-	source.must(source.atlas().RestartVM(b.Context(), migratingVM))
-	source.waitConverged(migratingVM)
-	arguments := source.argumentsOf(migratingVM)
-	source.setPower(migratingVM, metalv1.PowerStopped)
-	source.waitConverged(migratingVM)
-
-	stopped, resumed := make(chan time.Time, 16), make(chan time.Time, 16)
-	events := func(name string) {
-		if c := map[string]chan time.Time{"STOP": stopped, "RESUME": resumed}[name]; c != nil {
-			c <- time.Now()
-		}
-	}
-	running, _, kill := source.startByHand(b, arguments, events)
-	<-resumed
-	<-time.After(bootTime)
-	arguments = slices.DeleteFunc(arguments, func(a string) bool { return a == "-S" })
-	for range 5 {
-		uri := "unix:" + filepath.Join(b.TempDir(), "m")
-		next, _, killNext := source.startByHand(b, append(arguments, "-incoming", uri), events)
-		mustSucceed(b, running.Execute(b.Context(), "migrate", map[string]string{"uri": uri}, nil))
-		stoppedAt := wait.Receive(b, "the source stops", stopped)
-		byHand = append(byHand, wait.Receive(b, "the destination resumes", resumed).Sub(stoppedAt))
-		kill()
-		running, kill = next, killNext
-	}
-	kill()
 	b.ReportMetric(median(pauses).Seconds()*1000, "ms/pause")
 	b.ReportMetric(median(silences).Seconds()*1000, "ms/tcp-silence")
 	b.ReportMetric(median(byHand).Seconds()*1000, "ms/by-hand")
