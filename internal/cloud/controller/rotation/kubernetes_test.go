@@ -64,7 +64,7 @@ func TestRestartOrder(t *testing.T) {
 			live: []string{"kube-system/guarded-1", "a/x-1"}, evicted: []string{"x-1"}, message: "2 left"},
 		"a budget is reported": {
 			live: []string{"a/guarded-1"}, message: "cannot restart pod a/guarded-1"},
-		"a pod on a dead machine is given up": {
+		"a pod on a dead machine is not waited for": {
 			live: []string{"a/x-1 stuck"}},
 	} {
 		t.Run(name, func(t *testing.T) {

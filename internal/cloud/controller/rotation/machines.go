@@ -16,7 +16,7 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
 )
 
-// holders returns the machines that may have the tenant's secrets, and that the user has not given up.
+// holders returns the machines that may have the tenant's secrets, except those that were deleted with --force.
 func holders(s *cluster.Snapshot) []*cloud.Machine {
 	return cluster.Filter(s.Machines, func(m *cloud.Machine) bool {
 		mayBeConfigured := s.InState(m) || m.Status.Role != "" || slices.Contains(s.Apply.DirtySlots, cluster.Slot(m))
