@@ -12,16 +12,28 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// ensurePassphrase returns the tenant's state passphrase, generating 256 random bits on first use.
+// ensurePassphrase returns the tenant's state passphrase, generating it on first use.
 func ensurePassphrase(tx store.Tx, root *secrets.Root, uid string) (string, error) {
 	p, err := readPassphrase(tx, root, uid)
 	if !errors.Is(err, store.ErrNotFound) {
 		return p, err
 	}
+	p = newPassphrase()
+	return p, putPassphrase(tx, root, uid, p)
+}
+
+// newPassphrase returns 256 random bits.
+func newPassphrase() string {
 	secret := make([]byte, 32)
 	_, _ = rand.Read(secret)
-	p = hex.EncodeToString(secret)
-	return p, tx.PutBlob(blobName(uid, "key"), root.Seal([]byte(p), uid))
+	return hex.EncodeToString(secret)
+}
+
+func putPassphrase(tx store.Tx, root *secrets.Root, uid, passphrase string) error {
+	if err := tx.PutBlob(blobName(uid, "key"), root.Seal([]byte(passphrase), uid)); err != nil {
+		return fmt.Errorf("store the tenant's state key: %w", err)
+	}
+	return nil
 }
 
 func readPassphrase(r store.Reader, root *secrets.Root, uid string) (string, error) {

@@ -1,6 +1,7 @@
 package apply
 
 import (
+	"cmp"
 	"context"
 	"encoding/json"
 	"errors"
@@ -132,6 +133,8 @@ func (s *Service) pull(ctx context.Context, grant readGrant) (*projection, error
 	if err := s.repairTemplate(ctx); err != nil {
 		return nil, err
 	}
+	// A rotation may store a version with another passphrase before OpenTofu asks for it.
+	grant.version = cmp.Or(grant.version, rec.State.Version)
 	password, revoke := s.grantRead(grant)
 	defer revoke()
 	raw, err := tofu.Pull(ctx, s.Tofu, s.template, s.url+"/api/v1/tenants/"+rec.Tenant+"/state", "reader", password, passphrase)

@@ -21,6 +21,8 @@ type Record struct {
 
 	// State describes the current state version.
 	State *StateInfo `json:"state,omitempty"`
+	// RekeyedVersion is the first state version that has the current passphrase, or zero if all have it.
+	RekeyedVersion int64 `json:"rekeyedVersion,omitempty"`
 	// Lock is the state lock, which Run holds.
 	Lock *Lock `json:"lock,omitempty"`
 	// Slots lists, sorted, the slots that have a machine configuration in the state.

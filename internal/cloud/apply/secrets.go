@@ -29,6 +29,9 @@ func clientConfiguration(secrets *talos.Secrets) (map[string]any, error) {
 // SetSecrets stores a new version of the tenant's state with the given secrets, keeps prepared for
 // [Service.PreparedSecrets], and calls commit, all in one transaction. prepared may be nil. It returns
 // ErrRunning while the tenant has a run.
+//
+// It also replaces the state's passphrase, which may have leaked with the old secrets. Earlier versions
+// of the state then become unreadable.
 func (s *Service) SetSecrets(ctx context.Context, t *cloud.Tenant, secrets, prepared *talos.Secrets, commit func(store.Tx) error) error {
 	if err := s.acquire(t.UID, t.Name, true); err != nil {
 		return err
@@ -54,10 +57,11 @@ func (s *Service) SetSecrets(ctx context.Context, t *cloud.Tenant, secrets, prep
 		return fmt.Errorf("read the state of tenant %q: %w", t.Name, err)
 	}
 	// Key derivation is too slow for a write transaction.
-	if state, err = replaceSecrets(state, passphrase, secrets); err != nil {
+	nextPassphrase := newPassphrase()
+	if state, err = replaceSecrets(state, passphrase, nextPassphrase, secrets); err != nil {
 		return fmt.Errorf("replace the secrets in the state of tenant %q: %w", t.Name, err)
 	}
-	sealed, err := sealSecrets(prepared, passphrase)
+	sealed, err := sealSecrets(prepared, nextPassphrase)
 	if err != nil {
 		return err
 	}
@@ -71,6 +75,10 @@ func (s *Service) SetSecrets(ctx context.Context, t *cloud.Tenant, secrets, prep
 		rec.Applied = ""
 		rec.Drift = nil
 		rec.Owner = s.Replica // A state that another replica has yet to deliver would bring back the old secrets.
+		rec.RekeyedVersion = rec.stateVersion() + 1
+		if err := putPassphrase(tx, s.Root, t.UID, nextPassphrase); err != nil {
+			return err
+		}
 		if err := s.putState(tx, rec, "rotation", state); err != nil {
 			return err
 		}
@@ -128,9 +136,9 @@ func (s *Service) PreparedSecrets(ctx context.Context, t *cloud.Tenant) (*talos.
 	return talos.SecretsFromState(plain)
 }
 
-// replaceSecrets returns the successor of an encrypted state. It differs only in the secrets and in
-// the credentials that they issue.
-func replaceSecrets(body []byte, passphrase string, secrets *talos.Secrets) ([]byte, error) {
+// replaceSecrets returns the successor of an encrypted state, encrypted with nextPassphrase. It differs
+// only in the secrets and in the credentials that they issue.
+func replaceSecrets(body []byte, passphrase, nextPassphrase string, secrets *talos.Secrets) ([]byte, error) {
 	envelope, err := tofu.ReadEnvelope(body)
 	if err != nil {
 		return nil, err
@@ -158,7 +166,7 @@ func replaceSecrets(body []byte, passphrase string, secrets *talos.Secrets) ([]b
 	if plain, err = json.Marshal(state); err != nil {
 		return nil, fmt.Errorf("encode state: %w", err)
 	}
-	return tofu.Encrypt(plain, envelope, passphrase)
+	return tofu.Encrypt(plain, envelope, nextPassphrase)
 }
 
 // secretsAttributes returns the attributes of the talos_machine_secrets in a decoded state, or nil.

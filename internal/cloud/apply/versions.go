@@ -88,7 +88,7 @@ func (s *Service) StateVersion(ctx context.Context, tenant string, version int64
 
 // RestoreState copies an earlier state version to a new current version on behalf of user by. It
 // first plans spec against that version, and returns cloud.ErrRefused if the plan would destroy
-// anything, or if the version has other secrets than the last rotation left.
+// anything, or if the version precedes the last step of a rotation.
 func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by string) (*StateInfo, error) {
 	before, err := s.Record(ctx, spec.UID)
 	if err != nil {
@@ -100,6 +100,9 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 	body, err := s.StateVersion(ctx, spec.Tenant, version)
 	if err != nil {
 		return nil, err
+	}
+	if version < before.RekeyedVersion {
+		return nil, cloud.Refusedf("cannot restore state version %d: it is from before a rotation, which has replaced its passphrase", version)
 	}
 	result, err := s.plan(ctx, spec, body)
 	if err != nil {
@@ -128,13 +131,6 @@ func (s *Service) RestoreState(ctx context.Context, spec Spec, version int64, by
 	err = s.updateAudited(ctx, spec.Tenant, by, "restore-state", map[string]any{"version": version}, func(tx store.Tx, rec *Record) error {
 		if rec.Run != nil || rec.State == nil || before.State == nil || rec.State.Version != before.State.Version {
 			return cloud.Refusedf("the state of tenant %q changed during the restore: review it and try again", spec.Tenant)
-		}
-		t, err := cloud.Tenants.Get(tx, spec.Tenant)
-		if err != nil {
-			return err
-		}
-		if t.Status.Rotation != nil && (projected.secrets == nil || !projected.secrets.IsCurrent(t.Status.Rotation)) {
-			return cloud.Refusedf("cannot restore state version %d: it has the credentials from before a rotation", version)
 		}
 		next = &StateInfo{
 			Version: rec.State.Version + 1, Serial: env.Serial, Lineage: env.Lineage, MD5: tofu.ContentMD5(body),
