@@ -52,6 +52,8 @@ type Rotation struct {
 	RequestedAt time.Time     `json:"requestedAt" doc:"When it was requested."`
 	FinishedAt  *time.Time    `json:"finishedAt,omitempty" doc:"When it was completed or canceled."`
 
+	WorkerDeadline *time.Time `json:"workerDeadline,omitempty" doc:"From when talosctl may be unable to reach the workers that have not rebooted, because their certificates have expired. The server still reaches them. It is set only while workers may be unable to renew those certificates."`
+
 	AcceptedTalosCA      string   `json:"acceptedTalosCA,omitempty" doc:"The PEM certificate of a Talos CA that machines accept in this phase, besides the one that they use."`
 	AcceptedKubernetesCA string   `json:"acceptedKubernetesCA,omitempty" doc:"The same for the Kubernetes CA."`
 	SecretsDigest        string   `json:"secretsDigest,omitempty" doc:"An opaque digest of the tenant's current secrets."`

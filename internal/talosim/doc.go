@@ -16,6 +16,9 @@
 //   - A worker's API accepts the CAs that the control plane accepted when it last issued the worker's
 //     certificate. A kubelet reports only while it and an API server accept each other's CA. It gets
 //     a new certificate, with the bootstrap token, once its own machine no longer accepts the old one.
+//   - That API's certificate lasts 24 hours. A worker that cannot renew it goes on serving it after it
+//     has expired. Without cluster discovery, a worker finds no trustd from a change of its Kubernetes CA
+//     until it reboots, as if the endpoint did not forward that port.
 //   - Roles come from the client certificate. Reading the machine config requires os:admin.
 //   - Control planes proxy requests to the nodes in the request metadata; workers do not.
 //   - Control planes stay in the booting stage, with etcd Preparing, until one is bootstrapped. The

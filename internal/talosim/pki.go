@@ -124,13 +124,16 @@ func (s *session) renewAPID() (apidIdentity, error) {
 	defer s.identityMu.Unlock()
 	cfg, _ := s.config()
 	own := cfg.Machine().Security()
+	if s.identity.cert == nil {
+		s.bootKubernetesCA = kubernetesCA(cfg)
+	}
 	next := apidIdentity{inputs: s.apidInputs(own), issuedAt: s.m.now(), issuer: own}
 	if next.inputs == s.identity.inputs && next.issuedAt.Before(s.identity.issuedAt.Add(certificateTTL/2)) {
 		return s.identity, nil
 	}
 	var err error
 	if !cfg.Machine().Type().IsControlPlane() {
-		next.issuer, err = s.findTrustd(own)
+		next.issuer, err = s.findTrustd(cfg)
 	}
 	if err == nil {
 		name := s.nodename()
@@ -172,17 +175,28 @@ func (s *session) apidTLS() (*tls.Config, error) {
 }
 
 // findTrustd returns the security section of a reachable control plane that has the worker's token, and
-// whose CA the worker accepts.
-func (s *session) findTrustd(worker configdoc.Security) (configdoc.Security, error) {
-	if !s.m.online() {
+// whose CA the worker accepts. The caller must hold s.identityMu.
+func (s *session) findTrustd(cfg config.Provider) (configdoc.Security, error) {
+	// Talos learns the addresses from cluster discovery, and from Kubernetes with the credentials that it booted with.
+	knowsAddresses := cfg.Cluster().Discovery().Enabled() || kubernetesCA(cfg) == s.bootKubernetesCA
+	if !s.m.online() || !knowsAddresses {
 		return nil, errNoTrustd
 	}
+	worker := cfg.Machine().Security()
 	for _, v := range s.cluster.views() {
 		if v.online && v.trustd != nil && v.trustd.Token() == worker.Token() && trusts(worker.IssuingCA(), worker.AcceptedCAs(), v.trustd.IssuingCA().Crt) {
 			return v.trustd, nil
 		}
 	}
 	return nil, errNoTrustd
+}
+
+// kubernetesCA returns the PEM certificate of the issuing Kubernetes CA in cfg, or "".
+func kubernetesCA(cfg config.Provider) string {
+	if ca := cfg.Cluster().IssuingCA(); ca != nil {
+		return string(ca.Crt)
+	}
+	return ""
 }
 
 // trustsPeer reports whether the machine APIs of s and peer accept each other's CA.

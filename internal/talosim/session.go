@@ -43,6 +43,8 @@ type session struct {
 
 	identityMu sync.Mutex
 	identity   apidIdentity
+	// bootKubernetesCA is the Kubernetes CA that the machine had when it got its first identity.
+	bootKubernetesCA string
 
 	apiMu     sync.Mutex
 	api       *grpc.Server

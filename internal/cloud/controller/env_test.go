@@ -41,6 +41,8 @@ type env struct {
 	crash func()
 	// whileStopped is like crash, but calls f in between. It is set only in virtual time.
 	whileStopped func(f func())
+	// whileServerDown is like whileStopped, but also stops the prober, and so closes its connections.
+	whileServerDown func(f func())
 	// timeout bounds a wait. sampleInterval is short enough to observe every stage of a machine.
 	timeout, sampleInterval time.Duration
 }
@@ -65,7 +67,10 @@ func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env), more ...st
 		fixture := newFixture(t)
 		blobs := &hookedBlobs{Store: fixture.archive.Blobs}
 		fixture.archive.Blobs = blobs
-		fixture.run(reconcile.New(fixture.store, nil, nil), newFakeApplier(fixture, 0), proberName, "status")
+		observe := func() (stop func()) {
+			return fixture.run(reconcile.New(fixture.store, nil, nil), newFakeApplier(fixture, 0), proberName, "status")
+		}
+		stopObserving := observe()
 		applier := newFakeApplier(fixture, maxApplies)
 		start := func() (stop func()) {
 			applier.mu.Lock()
@@ -82,6 +87,13 @@ func inVirtualTime(t *testing.T, maxApplies int, scenario func(*env), more ...st
 			whileStopped: func(f func()) {
 				stop()
 				f()
+				stop = start()
+			},
+			whileServerDown: func(f func()) {
+				stop()
+				stopObserving()
+				f()
+				stopObserving = observe()
 				stop = start()
 			},
 			timeout: virtualTimeout, sampleInterval: 100 * time.Millisecond,

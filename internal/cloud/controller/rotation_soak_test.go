@@ -20,8 +20,6 @@ import (
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
 
-var onlyTalos = cloudv1.RotationRequest{Talos: true}
-
 // lastingPhases are those in which machines are updated.
 var lastingPhases = []cloudv1.RotationPhase{
 	cloudv1.RotationTrusting, cloudv1.RotationSwitchingTalos, cloudv1.RotationRevokingTalos,
@@ -112,6 +110,21 @@ func TestRotationWaitsForOfflineMachine(t *testing.T) {
 			})
 		})
 	}
+}
+
+// Without cluster discovery, workers may not find trustd once the Kubernetes CA has changed.
+func TestRotationWithoutDiscoveryOutlastsWorkerCertificates(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 1, 0)
+		r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ClusterDiscovery.Disabled = true })
+		r.until("discovery is disabled", r.current(2))
+		old := r.rotate(everything)
+		r.untilPhase(cloudv1.RotationRenewing)
+		r.stallUntilExpired("w-0")
+		r.untilRotated(2)
+		r.expectReplaced(old, everything)
+		r.expectNoWipes()
+	})
 }
 
 func TestRotationWaitsForOfflineControlPlane(t *testing.T) {

@@ -27,6 +27,7 @@ import (
 var (
 	everything     = cloudv1.RotationRequest{Talos: true, Kubernetes: true}
 	onlyKubernetes = cloudv1.RotationRequest{Kubernetes: true}
+	onlyTalos      = cloudv1.RotationRequest{Talos: true}
 )
 
 func (r *env) prodSecrets() *talos.Secrets {
@@ -235,6 +236,60 @@ func TestRotation(t *testing.T) {
 		}
 		if n := r.totalBoots() - boots; n != 3 {
 			r.Errorf("%d reboots, want one for each machine", n)
+		}
+	})
+}
+
+// stallUntilExpired stops the server until the certificate of the worker in slot has expired. That must
+// not happen before the deadline in the Rotating condition.
+func (r *env) stallUntilExpired(slot string) {
+	r.Helper()
+	s := r.snapshot("prod")
+	rotation := s.Tenant.Status.Rotation
+	if rotation.WorkerDeadline == nil {
+		r.Fatalf("the rotation has no deadline in the phase %s", rotation.Phase)
+	}
+	r.untilCondition(cloudv1.ConditionRotating, rotation.WorkerDeadline.Format(time.RFC3339))
+	callLikeTalosctl := func() error {
+		_, creds, err := r.access.TalosCredentials(r.Context(), "prod")
+		if err != nil {
+			r.Fatal(err)
+		}
+		client, err := r.access.Dialer.DialSecured(s.At(slot).Spec.ManagementAddress, creds)
+		if err != nil {
+			r.Fatal(err)
+		}
+		defer client.Close()
+		_, err = client.Status(r.Context())
+		return err
+	}
+	r.whileServerDown(func() {
+		<-time.After(time.Until(*rotation.WorkerDeadline))
+		if err := callLikeTalosctl(); err != nil {
+			r.Errorf("%s is unreachable at the deadline: %v", slot, err)
+		}
+		<-time.After(3 * 24 * time.Hour)
+		if err := callLikeTalosctl(); !strings.Contains(fmt.Sprint(err), "expired") {
+			r.Fatalf("calling %s: %v, want an expired certificate", slot, err)
+		}
+	})
+}
+
+// An offline worker holds up the reboots of the others, whose token trustd no longer accepts.
+func TestRotationOutlastsWorkerCertificates(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.startProd(1, 2, 0)
+		offline := r.simulated(r.snapshot("prod").At("w-0"))
+		old := r.rotate(onlyTalos)
+		r.untilPhase(cloudv1.RotationRebooting)
+		offline.PowerOff()
+		r.untilHalted(cloudv1.HaltMachinesUnavailable, "w-0")
+		r.stallUntilExpired("w-1")
+		offline.PowerOn()
+		r.untilRotated(3)
+		r.expectReplaced(old, onlyTalos)
+		if !r.prodSecrets().WorkerGraceSince().IsZero() {
+			t.Error("expired certificates are still accepted after the rotation")
 		}
 	})
 }

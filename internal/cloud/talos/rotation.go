@@ -12,6 +12,7 @@ import (
 	"fmt"
 	"slices"
 	"strings"
+	"time"
 
 	"github.com/siderolabs/crypto/x509"
 	"github.com/siderolabs/talos/pkg/machinery/config"
@@ -157,11 +158,19 @@ func (s *Secrets) During(r *cloudv1.Rotation) *Secrets {
 		next.acceptedTalosCA = r.AcceptedTalosCA
 		next.acceptedKubernetesCA = r.AcceptedKubernetesCA
 	}
+	if r.Active() && !r.Cancelable() {
+		next.workerGraceSince = r.RequestedAt.UTC()
+	}
 	if next == *s {
 		return s
 	}
 	return &next
 }
+
+// WorkerGraceSince returns the start of the rotation that was passed to [Secrets.During], or the zero time
+// unless that is active and has changed credentials. Clients must accept a worker's certificate that has
+// expired since then: the rotation may keep the worker from renewing it until it is told to reboot.
+func (s *Secrets) WorkerGraceSince() time.Time { return s.workerGraceSince }
 
 // edit returns secrets that consist of a modified copy of the bundle of s.
 func (s *Secrets) edit(change func(*secrets.Bundle)) *Secrets {

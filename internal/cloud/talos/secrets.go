@@ -22,6 +22,8 @@ type Secrets struct {
 	bundle *secrets.Bundle
 	// Clients also trust these PEM certificates; see During.
 	acceptedTalosCA, acceptedKubernetesCA string
+	// workerGraceSince is in UTC and has no monotonic reading, so that Secrets can be compared.
+	workerGraceSince time.Time
 }
 
 // NewSecrets generates cluster secrets. talosVersion has the format of [ConfigInput.TalosVersion].

@@ -12,6 +12,7 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
+	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -156,6 +157,7 @@ func (c *Credentials) issue(s *talos.Secrets) (err error) {
 	if t.CA, t.Certificate, t.Key, err = s.ClientCredentials(CertificateTTL); err != nil {
 		return fmt.Errorf("issue a Talos client certificate: %w", err)
 	}
+	t.WorkerGraceSince = s.WorkerGraceSince()
 	if k.CA, k.Certificate, k.Key, err = s.KubernetesCredentials(probeUser, CertificateTTL); err != nil {
 		return fmt.Errorf("issue a Kubernetes client certificate: %w", err)
 	}
@@ -176,13 +178,21 @@ func (c *Cache) Client(ctx context.Context, m *cloud.Machine) (*machineapi.Clien
 	return c.dial(ctx, m, &creds.Talos)
 }
 
+// DialSecured returns a client for m at address that never reconnects. It does not verify the hardware.
+func (c *Cache) DialSecured(m *cloud.Machine, address string, creds machineapi.Credentials) (*machineapi.Client, error) {
+	if cluster.IsControlPlane(m) {
+		return c.Dialer.Once().DialSecured(address, creds)
+	}
+	return c.Dialer.Once().DialWorker(address, creds)
+}
+
 // dial returns a client whose only connection is verified to lead to the hardware of m. Without
 // credentials, it is a client for maintenance mode.
 func (c *Cache) dial(ctx context.Context, m *cloud.Machine, creds *machineapi.Credentials) (client *machineapi.Client, err error) {
-	if once := c.Dialer.Once(); creds == nil {
-		client, err = once.DialMaintenance(m.Spec.ManagementAddress)
+	if creds == nil {
+		client, err = c.Dialer.Once().DialMaintenance(m.Spec.ManagementAddress)
 	} else {
-		client, err = once.DialSecured(m.Spec.ManagementAddress, *creds)
+		client, err = c.DialSecured(m, m.Spec.ManagementAddress, *creds)
 	}
 	if err != nil {
 		return nil, err
@@ -242,6 +252,7 @@ func (c *Cache) TalosCredentials(ctx context.Context, tenant string) (s *talos.S
 	e.mu.Unlock()
 	if !valid {
 		creds.CA, creds.Certificate, creds.Key, err = s.ClientCredentials(CertificateTTL)
+		creds.WorkerGraceSince = s.WorkerGraceSince()
 	}
 	return s, creds, err
 }

@@ -227,7 +227,7 @@ func (p *Prober) connect(ctx context.Context, m *cloud.Machine, address string) 
 			p.Logger.Debug("no credentials for machine", "machine", m.Name, "tenant", tenant, "error", err)
 			return nil, errNoCredentials
 		}
-		return verify(p.Access.Dialer.Once().DialSecured(address, creds.Talos))
+		return verify(p.Access.DialSecured(m, address, creds.Talos))
 	}
 	if tenant != "" && p.expectsConfigured(m, tenant) {
 		// If the machine rejects our certificate, it may have been reset.

@@ -9,6 +9,10 @@ import (
 	"freehold.dev/freehold/internal/cloud/talos"
 )
 
+// minCertificateLife is the least time that remains on the certificate of a worker's Talos API. Talos
+// issues it for 24 hours, and renews it every 12.
+const minCertificateLife = 12 * time.Hour
+
 // phases returns those that r goes through before it is complete.
 //
 // A worker learns the addresses of the control plane with the Kubernetes credentials that it booted with.
@@ -53,6 +57,16 @@ func enter(r *cloudv1.Rotation, phase cloudv1.RotationPhase, before, after *talo
 		r.AcceptedKubernetesCA = ""
 	case cloudv1.RotationComplete:
 		r.FinishedAt = new(now.UTC().Truncate(time.Second))
+		r.WorkerDeadline = nil
+	}
+}
+
+// setWorkerDeadline starts the deadline of r if its phase is the first that may keep workers from renewing
+// their certificates. Cluster discovery lets them find trustd without Kubernetes.
+func setWorkerDeadline(r *cloudv1.Rotation, discovery cloudv1.ClusterDiscovery, now time.Time) {
+	losesAddresses := r.Phase == cloudv1.RotationSwitchingKubernetes && discovery.Disabled
+	if r.WorkerDeadline == nil && (losesAddresses || r.Phase == cloudv1.RotationRebooting) {
+		r.WorkerDeadline = new(now.Add(minCertificateLife).UTC().Truncate(time.Minute))
 	}
 }
 

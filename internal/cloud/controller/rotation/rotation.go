@@ -15,6 +15,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"slices"
 	"time"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -70,6 +71,11 @@ func (r *Rotator) Step(ctx context.Context, s *cluster.Snapshot) Progress {
 		return Progress{Result: rotating("", "", 0), Advanced: rotation.Active()}
 	}
 	message := fmt.Sprintf("%s: %v", describe(rotation), err)
+	hasWorkers := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return !cluster.IsControlPlane(m) })
+	if deadline := rotation.WorkerDeadline; deadline != nil && hasWorkers {
+		message += fmt.Sprintf("; resolve any halt or pause before %s, or talosctl may not reach a worker until the rotation has rebooted it",
+			deadline.Format(time.RFC3339))
+	}
 	if errors.Is(err, errUnderWay) || errors.Is(err, access.ErrLoading) {
 		return Progress{Result: rotating(cloudv1.ReasonRotating, message, r.Timing.Settle), Unfinished: message}
 	}
@@ -131,6 +137,7 @@ func (r *Rotator) advance(ctx context.Context, s *cluster.Snapshot, members []*c
 		return err
 	}
 	enter(&rotation, next, current, secrets, time.Now())
+	setWorkerDeadline(&rotation, s.Tenant.Spec.ClusterDiscovery, time.Now())
 	if err := r.verify(ctx, s, members, secrets.During(&rotation)); err != nil {
 		return err
 	}

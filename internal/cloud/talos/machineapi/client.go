@@ -44,6 +44,8 @@ type Credentials struct {
 	CA, Certificate, Key []byte
 	// Now is the clock for certificate verification. It defaults to [time.Now].
 	Now func() time.Time
+	// WorkerGraceSince makes [Dialer.DialWorker] accept certificates that have expired since then, unless it is zero.
+	WorkerGraceSince time.Time
 }
 
 // Client talks to one machine. It connects lazily and is safe for concurrent use.
@@ -77,6 +79,46 @@ func (d Dialer) DialSecured(address string, c Credentials) (*Client, error) {
 		return nil, err
 	}
 	return dial(address, true, t, d)
+}
+
+// DialWorker is like [Dialer.DialSecured], but honors c.WorkerGraceSince. It must not be used for a
+// control-plane machine, which is sent the cluster's keys and can always renew its own certificate.
+func (d Dialer) DialWorker(address string, c Credentials) (*Client, error) {
+	if c.WorkerGraceSince.IsZero() {
+		return d.DialSecured(address, c)
+	}
+	a, err := cloudv1.ParseMachineAddress(address)
+	if err != nil {
+		return nil, fmt.Errorf("machine address %q: %w", address, err)
+	}
+	t, err := c.tls()
+	if err != nil {
+		return nil, err
+	}
+	t.InsecureSkipVerify = true // VerifyConnection replaces the standard check.
+	t.VerifyConnection = func(state tls.ConnectionState) error {
+		return c.verifyWorker(state.PeerCertificates, t.RootCAs, hostOf(a.String()))
+	}
+	return newClient(a.String(), true, t, d)
+}
+
+// verifyWorker checks a server's certificates as package tls does. If the first has expired since
+// c.WorkerGraceSince, they are checked as of its last valid moment.
+func (c Credentials) verifyWorker(chain []*x509.Certificate, roots *x509.CertPool, host string) error {
+	leaf := chain[0] // A handshake without certificates fails earlier.
+	at := time.Now()
+	if c.Now != nil {
+		at = c.Now()
+	}
+	if at.After(leaf.NotAfter) && leaf.NotAfter.After(c.WorkerGraceSince) {
+		at = leaf.NotAfter
+	}
+	intermediates := x509.NewCertPool()
+	for _, cert := range chain[1:] {
+		intermediates.AddCert(cert)
+	}
+	_, err := leaf.Verify(x509.VerifyOptions{Roots: roots, Intermediates: intermediates, DNSName: host, CurrentTime: at})
+	return err
 }
 
 // Once returns a Dialer for a single client that never reconnects, so that every call reaches the

@@ -134,6 +134,11 @@ func TestErrorClassification(t *testing.T) {
 	ours, theirs := newCA(t), newCA(t)
 	later := time.Now().Add(time.Hour)
 	secured := func(address string) (*Client, error) { return TCP().DialSecured(address, ours.credentials()) }
+	grace := ours.credentials()
+	grace.WorkerGraceSince = time.Now().Add(-30 * time.Minute)
+	inGrace, beforeGrace := grace.WorkerGraceSince.Add(time.Minute), grace.WorkerGraceSince.Add(-time.Minute)
+	worker := func(address string) (*Client, error) { return TCP().DialWorker(address, grace) }
+	controlPlane := func(address string) (*Client, error) { return TCP().DialSecured(address, grace) }
 	unresponsive, err := net.Listen("tcp", "127.0.0.1:0")
 	if err != nil {
 		t.Fatal(err)
@@ -160,6 +165,11 @@ func TestErrorClassification(t *testing.T) {
 		{"foreign client CA", secured, serve(t, ours, theirs, "127.0.0.1", later, two), ErrUnauthorized, "client certificate rejected"},
 		{"wrong address", secured, serve(t, ours, ours, "127.0.0.9", later, two), ErrUnauthorized, "certSANs"},
 		{"expired certificate", secured, serve(t, ours, ours, "127.0.0.1", time.Now().Add(-time.Hour), two), ErrUnauthorized, "clocks"},
+		{"worker in grace responds", worker, serve(t, ours, ours, "127.0.0.1", inGrace, failWith(codes.Aborted, "reached")), ErrRefused, "reached"},
+		{"worker expired before grace", worker, serve(t, ours, ours, "127.0.0.1", beforeGrace, two), ErrUnauthorized, "expired"},
+		{"worker in grace with foreign CA", worker, serve(t, theirs, ours, "127.0.0.1", inGrace, two), ErrUnknownCA, "not signed"},
+		{"worker in grace at wrong address", worker, serve(t, ours, ours, "127.0.0.9", inGrace, two), ErrUnauthorized, "certSANs"},
+		{"control plane has no grace", controlPlane, serve(t, ours, ours, "127.0.0.1", inGrace, two), ErrUnauthorized, "expired"},
 		{"already configured", TCP().DialMaintenance, serve(t, ours, ours, "127.0.0.1", later, two), ErrUnauthorized, "not in maintenance mode"},
 		{"permission denied", secured, serve(t, ours, ours, "127.0.0.1", later, failWith(codes.PermissionDenied, "not authorized")), ErrUnauthorized, "not authorized"},
 		{"failed precondition", secured, serve(t, ours, ours, "127.0.0.1", later, failWith(codes.FailedPrecondition, "etcd is not running")), ErrRefused, "etcd is not running"},
