@@ -110,7 +110,7 @@ prepare() {
 		addons:*) need cilium-chart metallb-chart local-path-provisioner ;;
 		talos-local-volumes:*) need helm local-path-provisioner metallb-chart metallb-controller metallb-speaker ;;
 		brokers:*) need rabbitmq mariadb mongodb opensearch ;;
-		guests:./test/metal | volumes:./test/metal | migration-guests:* | region:*) need debian-guest ;;
+		guests:./test/metal | volumes:./test/metal | migration-guests:* | region:* | check:*) need debian-guest ;;
 		tenant-faults:*) need pinned-tofu && export FREEHOLD_TOFU="$FREEHOLD_PINNED_TOFU" ;; # the version that releases bundle
 		systemd-*) need debian-guest pinned-tofu ;;
 		packaging:./test/deploy) need_root && need kubernetes package-tools pinned-tofu postgres ;;

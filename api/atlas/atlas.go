@@ -9,6 +9,10 @@ const Finalizer = "freehold.dev/atlas"
 // object belongs to a tenant, the value is the tenant's UID.
 const LabelOwner = "freehold.dev/owner"
 
+// LabelCheck marks the temporary objects of "freehold check hosts". Its value identifies the run.
+// No backup policy selects a VM that has it.
+const LabelCheck = "freehold.dev/check"
+
 // Resources is an amount of CPU, memory and disk.
 type Resources struct {
 	CPUMillicores int64 `json:"cpuMillicores,omitempty" doc:"CPU in thousandths of a CPU."`

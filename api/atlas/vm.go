@@ -167,6 +167,12 @@ const AnnotationID = "freehold.dev/vm-id"
 // ReasonImageNotReady is the reason of the Ready condition while a VM waits for its image.
 const ReasonImageNotReady = "ImageNotReady"
 
+// ReasonUnschedulable is the reason of the Ready condition while no host can take a VM.
+const ReasonUnschedulable = "Unschedulable"
+
+// ReasonNoAddress is the reason of the Ready condition while there is no free address for a VM.
+const ReasonNoAddress = "NoAddress"
+
 // ReasonBootFailed is the reason of the Ready condition if the host has applied the spec, but the guest has failed to boot.
 const ReasonBootFailed = "BootFailed"
 

@@ -12,6 +12,7 @@ import (
 	"github.com/spf13/pflag"
 
 	"freehold.dev/freehold/internal/cli/atlas"
+	"freehold.dev/freehold/internal/cli/check"
 	"freehold.dev/freehold/internal/cli/cloud"
 	"freehold.dev/freehold/internal/cli/cmdutil"
 	"freehold.dev/freehold/internal/cli/demo"
@@ -89,6 +90,7 @@ func Attach(root *cobra.Command, o Options) {
 	group(groupTenants, "Tenants and machines:", tenantCommands...)
 	group(groupVMs, "VMs and hosts:", append(vmCommands,
 		verb("attach", "Give a VM a volume, a public address or a bridged interface"),
+		verbCommand("check", "Test KVM, networking, backups and migration on hosts", []*cobra.Command{check.HostsCommand(a.Registry)}),
 		verb("cordon", "Place no further VMs on a host, or replicas on a node"),
 		verb("detach", "Take a volume, the public address or a bridged interface away from a VM"),
 		verb("drain", "Move all VMs off a host, or all replicas off a node"),

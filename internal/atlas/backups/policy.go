@@ -69,6 +69,9 @@ func (s *Service) loadPolicies(r store.Reader) ([]*policy, error) {
 }
 
 func (p *policy) selects(vm *atlas.VM) bool {
+	if vm.Labels[atlasv1.LabelCheck] != "" {
+		return false // its backup would outlive it, and never expire
+	}
 	if p.selector.Empty() {
 		return !slices.Contains(p.tenants, vm.Labels[atlasv1.LabelOwner])
 	}

@@ -19,8 +19,8 @@ const (
 	reasonImageUnsuitable = "ImageUnsuitable"
 	reasonNetworkMissing  = "NetworkMissing"
 	reasonVolumeNotReady  = "VolumeNotReady"
-	reasonUnschedulable   = "Unschedulable"
-	reasonNoAddress       = "NoAddress"
+	reasonUnschedulable   = atlasv1.ReasonUnschedulable
+	reasonNoAddress       = atlasv1.ReasonNoAddress
 	reasonAddressMoving   = "AddressMoving"
 	reasonAddressInUse    = atlasv1.ReasonAddressInUse
 	reasonNewAddressInUse = "NewAddressInUse"
