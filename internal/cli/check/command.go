@@ -51,6 +51,7 @@ killed. The exit status is 1 if a check has failed, or if no host could be check
 		if err != nil {
 			return err
 		}
+		r.HideWarnings = true
 		o.Probe = probeOverSSH(c)
 		results, err := Run(ctx, c, hosts, o)
 		if results == nil {

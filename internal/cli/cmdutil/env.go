@@ -41,6 +41,8 @@ type Env struct {
 	// Flags holds the global flags that override the selected context.
 	Flags          config.Context
 	RequestTimeout time.Duration
+	// HideWarnings drops the server's warnings, for a command that only changes its own temporary objects.
+	HideWarnings bool
 
 	client *client.Client
 	yes    bool // the --yes flag
@@ -186,9 +188,15 @@ func (e *Env) ClientFor(conn config.Context) (*client.Client, error) {
 	return client.New(client.Config{
 		Server: conn.Server, Token: conn.Token, CAFile: conn.CertificateAuthority, Fingerprint: conn.Fingerprint,
 		UserAgent: "freehold/" + cmp.Or(e.Version, "dev"), Timeout: e.RequestTimeout, HTTPClient: e.HTTPClient,
-		Warn:          func(text string) { e.Notef("Warning: %s\n", text) },
+		Warn:          e.warn,
 		OnKeyRotation: func(fingerprint string) { e.repin(conn, fingerprint) },
 	})
+}
+
+func (e *Env) warn(text string) {
+	if !e.HideWarnings {
+		e.Notef("Warning: %s\n", text)
+	}
 }
 
 // CurrentFingerprint returns the fingerprint that a client of e has pinned in place of the given one, or else that one.
