@@ -21,7 +21,7 @@ jobs:
       - uses: actions/checkout@v6
       - uses: ./.github/actions/setup
       - run: .ci/run
-      - run: make test-soak PART='packaging server-faults tenant-faults tenant-scenarios'
+      - run: make test-soak PART='packaging server-faults tenant-faults tenant-scenarios upgrade'
         if: github.ref_type == 'tag'
       - uses: actions/upload-artifact@v6
         if: ${{ !cancelled() }}
