@@ -122,7 +122,8 @@ func newPoweredMachine(t *testing.T) *poweredMachine {
 	enroll := regexp.MustCompile(`freehold-agent (enroll .*)`).FindStringSubmatch(m.run("freehold create node edge"))[1]
 	m.run(regexp.MustCompile(`enroll --server .*`).ReplaceAllLiteralString(howTo(t, "enroll-a-node", "apt-get install"), enroll))
 	m.token = m.run("freehold create token test 2>/dev/null")
-	m.run("sync") // Only what Freehold writes from now on is under test.
+	m.run("touch /etc/cloud/cloud-init.disabled") // Under emulation, it would take most of each boot.
+	m.run("sync")                                 // Only what Freehold writes from now on is under test.
 	m.dial()
 	return m
 }
