@@ -70,14 +70,14 @@ func TestWALTruncation(t *testing.T) {
 }
 
 func TestCommitsAreFlushed(t *testing.T) {
-	c := mustOpen(t, filepath.Join(t.TempDir(), "store.db")).(*database).conns[0]
-	for pragma, want := range map[string]int64{"synchronous": 2 /* FULL */} {
-		if got, err := c.int64("PRAGMA " + pragma); got != want || err != nil {
-			t.Errorf("%s is %d (%v), want %d", pragma, got, err, want)
+	db := mustOpen(t, filepath.Join(t.TempDir(), "store.db")).(*database)
+	for pragma, want := range map[string]string{"synchronous": "2" /* FULL */, "journal_mode": "wal"} {
+		var got string
+		must(t, db.asWriter(func(c *conn) error {
+			return c.Query(func(r row) error { got = r.Text(0); return nil }, "PRAGMA "+pragma)
+		}))
+		if got != want {
+			t.Errorf("%s is %q, want %q", pragma, got, want)
 		}
-	}
-	var mode string
-	if err := c.Query(func(r row) error { mode = r.Text(0); return nil }, "PRAGMA journal_mode"); mode != "wal" || err != nil {
-		t.Errorf("journal mode %q, %v", mode, err)
 	}
 }

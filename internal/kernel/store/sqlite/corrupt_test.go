@@ -255,7 +255,9 @@ func TestCheckWritesOnlyAfterFailure(t *testing.T) {
 			t.Errorf("checking an idle store wrote to it or verified it again: %v", err)
 		}
 
-		exec := func(sql string) { must(t, db.conns[0].Exec(sql)) }
+		exec := func(sql string) {
+			must(t, db.asWriter(func(c *conn) error { return c.Exec(sql) }))
+		}
 		exec("CREATE TRIGGER fault BEFORE INSERT ON blobs BEGIN SELECT RAISE(ABORT, 'injected fault'); END")
 		_ = s.Update(t.Context(), func(tx store.Tx) error { return tx.PutBlob("a", []byte("1")) })
 		for range 2 {
