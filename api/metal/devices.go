@@ -99,6 +99,9 @@ type Bridge struct {
 	VLANFiltering bool   `json:"vlan_filtering,omitempty" doc:"Whether it keeps VLANs apart."`
 }
 
+// VMDomain is the DNS domain in which each VM sees the names of its own [NameZone].
+const VMDomain = "vm.freehold.internal"
+
 // NameZone lists VMs that resolve each other's names. A VM belongs to the zone that has its mesh address.
 type NameZone struct {
 	Names []VMName `json:"names" required:"true" doc:"The VMs of one routed network."`

@@ -10,13 +10,11 @@ import (
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
+	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/client"
 )
 
 const errNoPeer = skipError("needs a working guest on a second host")
-
-// vmDomain is the domain in which guests resolve the VMs of their network.
-const vmDomain = "vm.freehold.internal"
 
 func (s *step) checkNetwork(ctx context.Context, p pair) (string, error) {
 	if p.peer == nil {
@@ -40,7 +38,7 @@ func (s *step) checkNetwork(ctx context.Context, p pair) (string, error) {
 
 func (s *step) checkDNS(ctx context.Context, p pair) (string, error) {
 	target := cmp.Or(p.peer, p.guest)
-	name := target.vm + "." + vmDomain
+	name := target.vm + "." + metalv1.VMDomain
 	o, err := s.ask(ctx, p.guest, "the guest to resolve "+name, "resolve", name)
 	if err != nil {
 		return "", err

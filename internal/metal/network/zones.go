@@ -9,9 +9,6 @@ import (
 	metalv1 "freehold.dev/freehold/api/metal"
 )
 
-// Domain is the DNS domain in which each VM sees the names of its own zone.
-const Domain = "vm.freehold.internal"
-
 // Zone is an indexed [metalv1.NameZone]. The zero value has no names.
 type Zone struct {
 	Addresses map[string][]netip.Addr

@@ -510,7 +510,7 @@ func guestConfig(want network.Attachment, mtu int) network.GuestConfig {
 		}
 	}
 	if resolvesVMs(want.Spec) {
-		g.Search = []string{network.Domain}
+		g.Search = []string{metalv1.VMDomain}
 	}
 	if hasNameServer(want.Spec) {
 		g.DNS = []netip.Addr{gateway4, gateway6}

@@ -145,7 +145,7 @@ func TestGuestAutoconfiguration(t *testing.T) {
 	m.net.Close()
 	m.start()
 	link = m.ensure(1, meshed(metalv1.EgressMesh, 1))
-	if _, a := g.lease(link); len(a.DNS()) != 1 || a.DomainName() != network.Domain || binary.BigEndian.Uint16(a.Options.Get(dhcpv4.OptionInterfaceMTU)) != 1420 {
+	if _, a := g.lease(link); len(a.DNS()) != 1 || a.DomainName() != metalv1.VMDomain || binary.BigEndian.Uint16(a.Options.Get(dhcpv4.OptionInterfaceMTU)) != 1420 {
 		t.Errorf("lease: %s", a.Summary())
 	}
 	wait.NoError(t, "the default route is advertised", func() error {

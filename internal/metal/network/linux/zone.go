@@ -14,7 +14,7 @@ import (
 )
 
 const (
-	zoneOrigin = network.Domain + "."
+	zoneOrigin = metalv1.VMDomain + "."
 	// zoneTTL is short, because a VM that is created again gets another address.
 	zoneTTL = 5 // seconds
 )
