@@ -2,6 +2,8 @@
 // addresses, snapshots and migrations. Import it as atlasv1.
 package atlas
 
+import "strings"
+
 // Finalizer is removed from an Atlas object once nothing of it remains on hosts or in the blob store.
 const Finalizer = "freehold.dev/atlas"
 
@@ -10,8 +12,17 @@ const Finalizer = "freehold.dev/atlas"
 const LabelOwner = "freehold.dev/owner"
 
 // LabelCheck marks the temporary objects of "freehold check hosts". Its value identifies the run.
-// No backup policy selects a VM that has it.
 const LabelCheck = "freehold.dev/check"
+
+// CheckPrefix returns the start of the names of the objects that a run of "freehold check hosts" creates.
+func CheckPrefix(runID string) string { return "check-" + runID + "-" }
+
+// BelongsToCheck reports whether an object is a temporary one of "freehold check hosts". It requires both
+// [LabelCheck] and that run's [CheckPrefix], because the label may have been copied to another object.
+func BelongsToCheck(name string, labels map[string]string) bool {
+	runID := labels[LabelCheck]
+	return runID != "" && strings.HasPrefix(name, CheckPrefix(runID))
+}
 
 // Resources is an amount of CPU, memory and disk.
 type Resources struct {

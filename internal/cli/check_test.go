@@ -16,7 +16,7 @@ import (
 	"freehold.dev/freehold/internal/cli/check"
 )
 
-// fakeGuests answers probes. The test data is on the simulated disks, so it passes through the server's
+// fakeGuests responds to probes. The test data is on the simulated disks, so it passes through the server's
 // backups, restores and migrations.
 type fakeGuests struct {
 	region *atlastest.Region
@@ -147,11 +147,28 @@ func TestCheckReportsATimeout(t *testing.T) {
 	})
 }
 
+func TestCheckHidesWarningsAboutItsObjects(t *testing.T) {
+	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
+		neverBoot(r)
+		s.intercept("POST /api/v1/virtual-machines", func(w http.ResponseWriter, req *http.Request, next http.Handler) {
+			w.Header().Add("Warning", `299 - "about the VM"`)
+			next.ServeHTTP(w, req)
+		})
+		has(t, s.run("create", "vm", "web", "--image", "debian").err, "Warning: about the VM")
+		got := s.fails("check", "hosts", "h1", "--image", "debian", "--timeout", "20s")
+		has(t, got, "waiting for the guest to boot")
+		if strings.Contains(got, "about the VM") {
+			t.Errorf("the check printed the warning:\n%s", got)
+		}
+	})
+}
+
 func TestCheckDeletesOnlyItsOwnAndDeadRuns(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
 		neverBoot(r)
 		s.okLine("create vm check-mine-1 --image debian")
 		s.okLine("create vm labeled --image debian --labels freehold.dev/check=dead")
+		s.okLine("create vm check--1 --image debian --labels freehold.dev/check=")
 		foreign := s.checkObjects()
 		concurrent := s.background("check", "hosts", "h1", "--image", "debian")
 		concurrent.err.await(t, "waiting for the guest to boot")

@@ -69,7 +69,7 @@ func (s *Service) loadPolicies(r store.Reader) ([]*policy, error) {
 }
 
 func (p *policy) selects(vm *atlas.VM) bool {
-	if vm.Labels[atlasv1.LabelCheck] != "" {
+	if atlasv1.BelongsToCheck(vm.Name, vm.Labels) {
 		return false // its backup would outlive it, and never expire
 	}
 	if p.selector.Empty() {

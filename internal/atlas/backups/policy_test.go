@@ -69,6 +69,23 @@ func dailyPolicy() *policy {
 	return must(parsePolicy(&atlas.BackupPolicy{Metadata: store.Metadata{Name: "all"}, Spec: spec}, nil))
 }
 
+func TestPolicySkipsOnlyTheVMsOfChecks(t *testing.T) {
+	for _, test := range []struct {
+		name, runID string
+		selected    bool
+	}{
+		{"check-abc-1", "abc", false},
+		{"db", "abc", true},
+		{"check-other-1", "abc", true},
+		{"check--1", "", true},
+	} {
+		vm := &atlas.VM{Metadata: store.Metadata{Name: test.name, Labels: map[string]string{atlasv1.LabelCheck: test.runID}}}
+		if got := dailyPolicy().selects(vm); got != test.selected {
+			t.Errorf("%+v: selected is %t", test, got)
+		}
+	}
+}
+
 func TestExpired(t *testing.T) {
 	now := time.Now()
 	for letters, want := range map[string]string{"gggg": "23", "uugg": "", "mpggpmg": "6", "fffffg": "34", "dddddg": "", "gdfdf": "34", "udddd": "", "gffl": ""} {

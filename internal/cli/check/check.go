@@ -18,6 +18,7 @@ import (
 
 	"golang.org/x/sync/errgroup"
 
+	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/client"
 )
 
@@ -128,7 +129,7 @@ func (r *run) bootAll(ctx context.Context, hosts []string) (guests []*guest) {
 	var group errgroup.Group
 	group.SetLimit(r.Parallel)
 	for i, host := range hosts {
-		g := &guest{host: host, vm: fmt.Sprint(namePrefix(r.id), i+1)}
+		g := &guest{host: host, vm: fmt.Sprint(atlasv1.CheckPrefix(r.id), i+1)}
 		guests = append(guests, g)
 		group.Go(func() error {
 			r.record(ctx, g.host, "boot", func(s *step) (string, error) { return s.boot(ctx, g) })

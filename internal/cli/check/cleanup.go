@@ -6,7 +6,6 @@ import (
 	"fmt"
 	"maps"
 	"slices"
-	"strings"
 	"time"
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
@@ -68,8 +67,7 @@ func (o object) deleting() bool { return o.DeletionTimestamp != nil }
 // anyRun selects the objects of all runs.
 const anyRun = ""
 
-// list returns a run's objects of one kind. They have both its label and its prefix, so that an object
-// is not mistaken for one of them because someone has copied the label.
+// list returns a run's objects of one kind.
 func (r *run) list(ctx context.Context, k kind, runID string) (objects []object, _ error) {
 	selector := atlasv1.LabelCheck
 	if runID != anyRun {
@@ -80,8 +78,8 @@ func (r *run) list(ctx context.Context, k kind, runID string) (objects []object,
 		return nil, fmt.Errorf("list %ss: %w", k, err)
 	}
 	for _, item := range list.Items {
-		if o := (object{k, item.Metadata}); strings.HasPrefix(o.Name, namePrefix(o.runID())) {
-			objects = append(objects, o)
+		if atlasv1.BelongsToCheck(item.Metadata.Name, item.Metadata.Labels) {
+			objects = append(objects, object{k, item.Metadata})
 		}
 	}
 	return objects, nil

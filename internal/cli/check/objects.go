@@ -25,9 +25,6 @@ const (
 // kinds is in the order of deletion.
 var kinds = []kind{kindMigration, kindRestore, kindBackup, kindVM}
 
-// namePrefix returns the start of the names of a run's objects.
-func namePrefix(runID string) string { return "check-" + runID + "-" }
-
 func (r *run) collection(k kind) client.Collection[json.RawMessage, json.RawMessage] {
 	return client.Objects(r.client, "/api/v1/"+string(k)+"s")
 }
