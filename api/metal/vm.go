@@ -90,6 +90,8 @@ type VM struct {
 	// Migration is nil unless the VM is locked.
 	Migration *VMMigration `json:"migration,omitempty" doc:"Set while a migration has locked the VM."`
 
+	IsCaller bool `json:"is_caller,omitempty" doc:"Whether the request came from this VM's guest. Set only in the response to a GET of one VM."`
+
 	ManifestSequence int64 `json:"manifest_sequence,omitempty" doc:"The sequence number of the VM's manifest, if it has one."`
 
 	RestorePoints []RestorePoint `json:"restore_points,omitempty" doc:"The VM's restore points, oldest first."`

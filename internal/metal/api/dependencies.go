@@ -28,6 +28,7 @@ type Dependencies struct {
 	Tokens      Tokens
 	Migrations  Migrations
 	Source      Source
+	Origins     Origins
 	// Credentials is nil unless the host has joined a server.
 	Credentials Credentials
 	// Log returns the recent log of the process.
@@ -36,6 +37,8 @@ type Dependencies struct {
 	Wake func(id string)
 	// ProbeAddress returns a *network.ConflictError if something else on the LAN has an IPv4 address.
 	ProbeAddress func(ctx context.Context, a netip.Addr) error
+	// IsUnmounted is the method of the VM controller.
+	IsUnmounted func(ctx context.Context, r *vm.Record, lun int) bool
 }
 
 // Credentials keeps the host's certificate and CAs current. See membership.Keeper for the contract.

@@ -17,6 +17,7 @@ import (
 	"path/filepath"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -57,6 +58,8 @@ type fixture struct {
 	consoles      *fakeConsoles
 	guest         *fakeGuest
 	usage         fakeUsage
+	origins       fakeOrigins
+	unmounted     atomic.Bool
 	key           ed25519.PrivateKey
 	requireGrant  bool
 	logs          *testkit.Buffer
@@ -87,7 +90,8 @@ func newFixture(t *testing.T) *fixture {
 		VMs: r.vms, Snapshots: r.snapshots, Host: r.host, Consoles: r.consoles, Usage: &r.usage, Tokens: tokens,
 		Migrations: migration.NewDestination(migration.DestinationConfig{Store: st, Host: r.host}), Source: r.newSource(tokens),
 		Volumes: volumes, Restores: r.newRestores(volumes.Files), Exports: r.newExports(), StorageKeys: shared.New(shared.Config{Store: st}),
-		Failover: r.newFailover(st), Credentials: noCredentials{},
+		Failover: r.newFailover(st), Credentials: noCredentials{}, Origins: &r.origins,
+		IsUnmounted: func(context.Context, *vm.Record, int) bool { return r.unmounted.Load() },
 		ProbeAddress: func(_ context.Context, a netip.Addr) error {
 			return &network.ConflictError{Address: a, Owner: "a gateway of the host"}
 		},

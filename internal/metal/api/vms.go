@@ -107,11 +107,12 @@ func (s *Server) listVMs(ctx context.Context, in *UsageQuery) (*vmList, error) {
 }
 
 func (s *Server) getVM(ctx context.Context, in *vmQuery) (*vmOutput, error) {
-	r, err := s.VMs.Get(ctx, in.ID)
+	r, from, err := s.originOf(ctx, in.ID)
 	if err != nil {
 		return nil, err
 	}
 	vms := []metalv1.VM{View(r)}
+	vms[0].IsCaller = from != elsewhere
 	s.addUsage(ctx, in.UsageQuery, vms)
 	return &vmOutput{Status: http.StatusOK, Body: vms[0]}, nil
 }
@@ -130,6 +131,9 @@ func (s *Server) setPower(ctx context.Context, in *vmInput[metalv1.Power]) (*vmO
 }
 
 func (s *Server) restartVM(ctx context.Context, in *FencedVM) (*vmOutput, error) {
+	if err := s.checkRestartKeepsCaller(ctx, in.ID); err != nil {
+		return nil, err
+	}
 	return s.accepted(s.VMs.Restart(ctx, in.ID))
 }
 
@@ -146,10 +150,16 @@ func (s *Server) setStoragePool(ctx context.Context, in *vmInput[metalv1.Storage
 }
 
 func (s *Server) setVolumes(ctx context.Context, in *vmInput[metalv1.VolumeAttachments]) (*vmOutput, error) {
+	if err := s.checkVolumesKeepCaller(ctx, in.ID, in.Body.Volumes); err != nil {
+		return nil, err
+	}
 	return s.accepted(s.VMs.SetVolumes(ctx, in.ID, in.Body.Volumes))
 }
 
 func (s *Server) setDevices(ctx context.Context, in *vmInput[metalv1.DeviceUpdate]) (*vmOutput, error) {
+	if err := s.checkDevicesKeepCaller(ctx, in.ID, in.Body.Devices); err != nil {
+		return nil, err
+	}
 	return s.accepted(s.VMs.SetDevices(ctx, in.ID, in.Body))
 }
 

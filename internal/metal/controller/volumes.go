@@ -118,6 +118,17 @@ func (c *Controller) checkUnmounted(ctx context.Context, r *vm.Record, obs vm.Ob
 	return nil
 }
 
+// IsUnmounted reports whether the guest has an agent, and that confirms that the volume at lun is not mounted.
+func (c *Controller) IsUnmounted(ctx context.Context, r *vm.Record, lun int) bool {
+	ctx, cancel := context.WithTimeout(ctx, mountsTimeout)
+	defer cancel()
+	if connected, err := c.cfg.Hypervisor.AgentConnected(ctx, r.Name); err != nil || !connected {
+		return false
+	}
+	mountPoint, err := c.cfg.Guest.MountPoint(ctx, vm.GuestDataOf(r, c.cfg.UIDBase), lun)
+	return err == nil && mountPoint == ""
+}
+
 func busyf(format string, args ...any) error {
 	return &vm.RejectedError{Err: vm.ErrVolumeBusy, Message: fmt.Sprintf(format, args...)}
 }

@@ -164,6 +164,21 @@ func TestDetachWaitsForAnAgentThatRestarts(t *testing.T) {
 	r.wantStoredFault("a", metalv1.StateRunning, "does not respond")
 }
 
+func TestOnlyAnAgentConfirmsAnUnmount(t *testing.T) {
+	r := withVolumes(t)
+	record := r.get("a")
+	for _, test := range []struct {
+		mountPoint    string
+		noAgent, want bool
+	}{{"", false, true}, {"/data", false, false}, {"", true, false}} {
+		r.host.Volumes["x"].MountPoint = test.mountPoint
+		r.host.IgnoreUpdates("a", test.noAgent)
+		if got := r.c.IsUnmounted(t.Context(), record, record.Spec.Attachments[0].LUN); got != test.want {
+			t.Errorf("%+v: got %v", test, got)
+		}
+	}
+}
+
 func TestPausedGuestKeepsItsVolume(t *testing.T) {
 	r := withVolumes(t)
 	ok[*vm.Record](r)(r.SetPower(t.Context(), "a", metalv1.PowerPaused))

@@ -429,6 +429,7 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		VMs: d.vms, Snapshots: d.snapshots, Host: d.host, Consoles: d.consoles, Usage: d.hypervisor, Tokens: tokens, Wake: wake,
 		Volumes: d.volumes, StorageKeys: d.shared, Failover: d.failover, Credentials: credentials, Log: d.logTail.Read,
 		Migrations: migrations, Source: source, ProbeAddress: d.network.ProbeAddress, Exports: d.exports,
+		Origins: d.network, IsUnmounted: d.controller.IsUnmounted,
 		Restores: &restore.Manager{
 			Store: d.store, Disks: d.disks, Exclusive: d.exports.Exclusive, WhileFrozen: d.controller.WhileFrozen, Exporting: d.exports.ActivePresent,
 			SaveForFailover: d.failover.Save,

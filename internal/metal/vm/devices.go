@@ -35,6 +35,11 @@ func (m *Manager) SetDevices(ctx context.Context, id string, update metalv1.Devi
 // DevicesOf returns the devices of the VM's current or incoming process, or else those of its next one.
 func DevicesOf(r *Record) metalv1.Devices { return devicesOf(r, r.Status.Checkpoint.Process != nil) }
 
+// HasDevices reports whether devices are equivalent to those that [DevicesOf] returns.
+func HasDevices(r *Record, devices metalv1.Devices) bool {
+	return equalJSON(DevicesOf(r), canonicalDevices(devices))
+}
+
 func devicesOf(r *Record, hasProcess bool) metalv1.Devices {
 	hw := r.Status.Checkpoint.Hardware
 	if hw != nil && (hasProcess || r.Spec.Hold() == HoldIncoming) {
@@ -99,8 +104,8 @@ func (d Desired) InsertedCDs() (cds []metalv1.InsertedCD) {
 // CDDigest identifies the desired content of the CD drives.
 func (d Desired) CDDigest() string { return digest(d.InsertedCDs()) }
 
-// awaitsCDs reports whether the VM's process may have other discs than the desired ones.
-func awaitsCDs(r *Record) bool {
+// AwaitsCDs reports whether the VM's process may have other discs than the desired ones.
+func AwaitsCDs(r *Record) bool {
 	cp := r.Status.Checkpoint
 	return cp.Process != nil && DevicesOf(r).CDDrives > 0 && cp.CDDigest != r.Spec.CDDigest()
 }

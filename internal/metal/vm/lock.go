@@ -112,7 +112,7 @@ func LockSource(tx store.Tx, id, migration string) (*Record, error) {
 	if AwaitsAddress(r) { // a live migration would claim the address without a probe
 		return nil, conflictf("the host has not claimed the new public address %s; wait for that, or change the address back", r.Spec.Network.PublicIPv4)
 	}
-	if awaitsCDs(r) { // the guest would find other discs on the destination, without a media change
+	if AwaitsCDs(r) { // the guest would find other discs on the destination, without a media change
 		return nil, conflictf("a CD is being changed; wait for that, or eject it")
 	}
 	if err := CheckDisksSettled(r); err != nil {
