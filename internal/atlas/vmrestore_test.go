@@ -94,6 +94,24 @@ func (h *history) deleteDatabase() {
 	h.volumeIs("gone")
 }
 
+func TestServerDoesNotRestoreItsOwnVM(t *testing.T) {
+	withDatabase(t, func(_ *testing.T, h *history) {
+		h.backUpVM()
+		h.snapshot()
+		h.Host("h1").SetCaller(h.vm("db").Status.ID)
+		const refusal = "False Failed the server runs in this VM"
+		h.restoreVM("backup", fromBackup, refusal)
+		h.restoreVM("rollback", restoreSpec{Snapshot: "before", Overwrite: true}, refusal)
+		if vm := h.has("db", "new", "new"); vm.Status.Restore != "" || h.onHost(vm).Restore != nil {
+			h.t.Errorf("a restore still holds the VM: %+v", vm.Status)
+		}
+
+		h.Host("h1").SetCaller("")
+		h.restoreVM("moved", fromBackup, "True")
+		h.has("db", "old", "old")
+	})
+}
+
 func TestRestoreIntoExistingVM(t *testing.T) {
 	withDatabase(t, func(_ *testing.T, h *history) {
 		h.backUpVM()

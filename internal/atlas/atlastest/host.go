@@ -61,6 +61,7 @@ type Host struct {
 	cutFromCeph         bool
 	recordFormat        int
 	version             string
+	callerID            string
 	credentials         *metalv1.HostCredentials
 	sessions            map[keyID]*session
 }
@@ -426,6 +427,12 @@ func (h *Host) SetFaults(messages ...string) {
 func (h *Host) SetSilentPeers(names ...string) {
 	defer h.lock()()
 	h.silentPeers = names
+}
+
+// SetCaller makes the host report that requests come from the guest of the VM with the given ID. It refuses none of them.
+func (h *Host) SetCaller(id string) {
+	defer h.lock()()
+	h.callerID = id
 }
 
 // SetListeners sets the addresses and ports that the host reports.

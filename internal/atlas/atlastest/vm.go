@@ -437,6 +437,7 @@ func (h *Host) routeVMs() {
 		}
 		vm := m.view()
 		vm.Usage = m.usage(req)
+		vm.IsCaller = m.id == h.callerID
 		return vm, nil
 	})
 	handle(h, "GET /v1/vms/{id}/log", http.StatusOK, func(req *http.Request, _ none) (any, *metalv1.Fault) {

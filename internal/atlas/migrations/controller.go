@@ -253,6 +253,9 @@ func (c *Controller) create(ctx context.Context, s state) (*metalv1.Migration, e
 	if err := c.checkCurrent(ctx, s); err != nil {
 		return nil, err
 	}
+	if err := c.checkKeepsServer(ctx, s); err != nil {
+		return nil, err
+	}
 	status, source := &s.migration.Status, s.source.Status.Registration
 	grant, err := c.Signer.MigrationGrant(status.ID, status.VirtualMachineID, status.Destination)
 	if err != nil {

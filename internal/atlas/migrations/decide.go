@@ -162,6 +162,8 @@ func decide(s state, r response, now time.Time) plan {
 		p.send = create
 	case errors.Is(r.err, errOutdated):
 		fail(status, reasonCanceled, errOutdated.Error())
+	case errors.Is(r.err, errStopsServer):
+		fail(status, reasonFailed, errStopsServer.Error())
 	case errors.Is(r.err, errSourceUnread):
 		report(status, status.Phase, hostError(s.source, r.err))
 	case r.to == create && slices.Contains([]string{metalv1.CodeInvalidRequest, metalv1.CodeConflict, metalv1.CodeInsufficientCapacity}, code):

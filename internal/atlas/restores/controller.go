@@ -227,6 +227,8 @@ func (r *run) step(ctx context.Context) error {
 		return r.hostErr // only the host knows whether it was committed
 	case s.State == atlasv1.RestoreReplacing && r.seen == nil:
 		return rest.Conflict("the VM was deleted or lost while its disks were being replaced; its volumes may have either content")
+	case r.seen != nil && r.seen.IsCaller:
+		return rest.Conflict("the server runs in this VM, and would replace its own disks; first move the server to another machine")
 	}
 	err := r.cfg.Store.View(ctx, func(view store.Reader) (err error) {
 		r.source, err = check(view, r.restore, r.cfg.Guard)
