@@ -52,12 +52,19 @@ func TestServerCannotLockItselfOut(t *testing.T) {
 		{`{"managementAccess":false}`, "spec.managementAccess", `{"managementAccess":true}`},
 		{`{"network":{"firewall":{"ingress":[{"protocol":"any"}]}}}`, "spec.network.firewall", `{"network":{"firewall":null}}`},
 		{`{"power":"stopped"}`, "start the VM again", `{"power":"running"}`},
+		{`{"hardware":{"nicModel":"e1000"}}`, "spec.hardware", `{"hardware":{"nicModel":"virtio"}}`},
 	} {
 		s.freehold(`patch vm a -p {"spec":%s}`, change.request)
 		awaitMessage(change.remedy)
 		s.freehold(`patch vm a -p {"spec":%s}`, change.undo)
 		s.freehold("wait vm/a --for=ready")
 	}
+	s.freehold("create vm-snapshot before --vm a --wait")
+	for _, command := range []string{"migrate vm a --mode cold --wait", "rollback vm a --snapshot before --yes --wait"} {
+		s.fails(s.command("freehold", strings.Fields(command)...), "the server runs in this VM")
+		s.freehold("wait vm/a --for=ready")
+	}
+	s.freehold("delete vm-snapshot before")
 	_, err = client.VirtualMachines(s.client).Delete(s.Context(), "a", client.DeleteOptions{})
 	s.must(err)
 	awaitMessage("the deletion continues")
