@@ -142,10 +142,7 @@ func sources(tenantKeys func(store.Event) []string) []reconcile.Source {
 // PopulatedKey maps an event of a tenant to its name, for controllers that have no work in a tenant
 // with neither machines nor a load balancer. It ignores the events of such a tenant, except its deletion.
 func PopulatedKey(e store.Event) []string {
-	var status struct {
-		Machines            cloudv1.MachineCounts
-		LoadBalancerAddress string
-	}
+	var status cloudv1.TenantStatus
 	err := json.Unmarshal(e.Object.Status, &status)
 	empty := err == nil && status.Machines.Total == 0 && status.LoadBalancerAddress == ""
 	if empty && e.Type != store.Deleted {
