@@ -165,6 +165,8 @@ func (p *Provisioner) render(s *cluster.Snapshot, outdated map[string]bool) (*re
 func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendered, machines []*cloud.Machine) {
 	cfg = &rendered{}
 	exclude := func(slot string) { cfg.exclude = append(cfg.exclude, MachineAddress(slot)) }
+	rotation := s.Tenant.Status.Rotation
+	workersMayBeExpired := rotation.Active() && !rotation.Cancelable()
 	var unprobed []string
 	for _, m := range s.Machines {
 		slot := cluster.Slot(m)
@@ -200,6 +202,8 @@ func selectMachines(s *cluster.Snapshot, outdated map[string]bool) (cfg *rendere
 			exclude(slot)
 		case configured && m.Status.Maintenance:
 			exclude(slot) // Package join configures it, after removing its former etcd member.
+		case configured && workersMayBeExpired && !cluster.IsControlPlane(m):
+			exclude(slot) // The provider refuses an expired certificate. The rollout updates the worker.
 		case !configured && (!m.Status.Connected || installUndecided):
 			unprobed = append(unprobed, cluster.Describe(m))
 			continue
