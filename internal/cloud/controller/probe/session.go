@@ -38,12 +38,20 @@ type session struct {
 // connection is a watched connection to a machine.
 type connection struct {
 	client   *machineapi.Client
+	opened   time.Time // on the clock that verifies certificates
 	cancel   context.CancelFunc
 	observed *machineapi.Observation // the last full observation
 	expires  time.Time
 	stale    atomic.Bool                  // the watch reported a change
 	broken   atomic.Bool                  // the watch ended
 	panicked atomic.Pointer[panics.Error] // why it ended, if by a panic
+}
+
+// outlivedCertificate reports whether the machine's certificate has expired since c was opened. Only a new
+// connection shows whether the machine has renewed it, and so whether other operations can still connect.
+func (c *connection) outlivedCertificate(now time.Time) bool {
+	expiry := c.client.CertificateExpiry()
+	return !c.opened.After(expiry) && now.After(expiry)
 }
 
 func (s *session) notified() bool {
@@ -92,12 +100,14 @@ func (p *Prober) probe(ctx context.Context, m *cloud.Machine, s *session) outcom
 	defer cancel()
 	s.resumePanic()
 	defer s.resumePanic()
+	now := p.Access.Now()
 	// Every reboot breaks the connection, so only a failure on a new one counts.
-	if s.conn == nil || s.conn.broken.Load() || s.conn.refresh(ctx) != nil {
+	if s.conn == nil || s.conn.broken.Load() || s.conn.outlivedCertificate(now) || s.conn.refresh(ctx) != nil {
 		s.disconnect()
 		client, err := p.connect(ctx, m, m.Spec.ManagementAddress)
 		if err == nil {
 			s.conn = p.watch(ctx, m.Name, client)
+			s.conn.opened = now
 			err = s.conn.refresh(ctx)
 		}
 		if err != nil {

@@ -54,6 +54,7 @@ type Client struct {
 	secured bool
 	conn    *grpc.ClientConn
 	last    *lastError
+	expiry  atomic.Pointer[time.Time]
 	machine machinepb.MachineServiceClient
 	cosi    state.State
 	config  atomic.Pointer[parsedConfig]
@@ -165,7 +166,7 @@ func newClient(address string, secured bool, t *tls.Config, connect Dialer) (*Cl
 	c := &Client{address: address, secured: secured, last: &lastError{}}
 	var err error
 	c.conn, err = grpc.NewClient("passthrough:///"+c.address,
-		grpc.WithTransportCredentials(recordingCredentials(t, c.last)),
+		grpc.WithTransportCredentials(recordingCredentials(t, c.last, &c.expiry)),
 		grpc.WithContextDialer(func(ctx context.Context, address string) (net.Conn, error) {
 			conn, err := connect(ctx, "tcp", address)
 			c.last.set(err)
@@ -194,6 +195,15 @@ func newClient(address string, secured bool, t *tls.Config, connect Dialer) (*Cl
 
 // Secured reports whether the client is for a configured machine, not one in maintenance mode.
 func (c *Client) Secured() bool { return c.secured }
+
+// CertificateExpiry returns when the certificate expires that the machine presented on the latest
+// connection. It returns the zero time until the client has connected.
+func (c *Client) CertificateExpiry() time.Time {
+	if expiry := c.expiry.Load(); expiry != nil {
+		return *expiry
+	}
+	return time.Time{}
+}
 
 // Close cancels all calls and closes the connection. It is idempotent.
 func (c *Client) Close() {

@@ -6,6 +6,7 @@ import (
 	"errors"
 	"fmt"
 	"strings"
+	"time"
 
 	"github.com/siderolabs/talos/pkg/machinery/client"
 	"google.golang.org/grpc/codes"
@@ -99,6 +100,10 @@ func (c *Client) explainTransport(transportErr error, code codes.Code, err error
 			`or the CA was replaced (see --adopt in "freehold rotate tenant --help")`, ErrUnknownCA
 	case errors.As(transportErr, &hostname):
 		return fmt.Sprintf("certificate is not valid for this address (%v): add the address to machine.certSANs in a config patch", hostname), ErrUnauthorized
+	case errors.As(transportErr, &invalid) && invalid.Reason == x509.Expired && time.Now().After(invalid.Cert.NotAfter):
+		return fmt.Sprintf("certificate expired at %s: check the clocks of the machine and this server; "+
+			"a worker has to reach port 50001 of the control plane to renew it, and needs a power cycle "+
+			"if the Kubernetes CA or the trustd token has changed since it booted", invalid.Cert.NotAfter.Format(time.RFC3339)), ErrUnauthorized
 	case errors.As(transportErr, &invalid):
 		return fmt.Sprintf("invalid certificate (%v): check the clocks of the machine and this server", invalid), ErrUnauthorized
 	case transportErr != nil && isAlert(transportErr) && c.secured:

@@ -13,6 +13,7 @@ import (
 	"math/big"
 	"net"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -341,7 +342,7 @@ func TestHandshakeWaitsForServer(t *testing.T) {
 		}).Handshake()
 	}()
 	last := &lastError{}
-	_, _, err = recordingCredentials(&tls.Config{InsecureSkipVerify: true}, last).ClientHandshake(t.Context(), "machine", here)
+	_, _, err = recordingCredentials(&tls.Config{InsecureSkipVerify: true}, last, new(atomic.Pointer[time.Time])).ClientHandshake(t.Context(), "machine", here)
 	if !isAlert(err) || !isAlert(last.get()) {
 		t.Errorf("got %v, recorded %v, want the alert", err, last.get())
 	}

@@ -8,6 +8,7 @@ import (
 	"io"
 	"net"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"google.golang.org/grpc/credentials"
@@ -31,18 +32,19 @@ func (l *lastError) get() error {
 	return l.err
 }
 
-// recordingTLS records handshake errors.
+// recordingTLS records handshake errors, and when the server's certificate expires.
 //
 // In TLS 1.3, the client's handshake completes before the server verifies the client certificate.
 // Writing immediately can trigger a connection reset that discards the server's alert. The
 // handshake therefore waits for the server's first bytes: its HTTP/2 settings or the alert.
 type recordingTLS struct {
 	credentials.TransportCredentials
-	last *lastError
+	last   *lastError
+	expiry *atomic.Pointer[time.Time]
 }
 
-func recordingCredentials(c *tls.Config, last *lastError) credentials.TransportCredentials {
-	return &recordingTLS{credentials.NewTLS(c), last}
+func recordingCredentials(c *tls.Config, last *lastError, expiry *atomic.Pointer[time.Time]) credentials.TransportCredentials {
+	return &recordingTLS{credentials.NewTLS(c), last, expiry}
 }
 
 func (r *recordingTLS) ClientHandshake(ctx context.Context, authority string, conn net.Conn) (net.Conn, credentials.AuthInfo, error) {
@@ -57,11 +59,14 @@ func (r *recordingTLS) ClientHandshake(ctx context.Context, authority string, co
 	if err != nil {
 		return nil, nil, err
 	}
+	if secured, ok := info.(credentials.TLSInfo); ok {
+		r.expiry.Store(new(secured.State.PeerCertificates[0].NotAfter))
+	}
 	return peeked, info, nil
 }
 
 func (r *recordingTLS) Clone() credentials.TransportCredentials {
-	return &recordingTLS{r.TransportCredentials.Clone(), r.last}
+	return &recordingTLS{r.TransportCredentials.Clone(), r.last, r.expiry}
 }
 
 // awaitFirstByte waits for data from the peer and returns a connection from which all of that data can
