@@ -16,6 +16,7 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
+	"freehold.dev/freehold/internal/cloud/talos"
 	"freehold.dev/freehold/internal/talosim"
 	"freehold.dev/freehold/internal/talosim/kubeapi"
 )
@@ -287,6 +288,86 @@ func TestAdoptionFinishesInterruptedRotation(t *testing.T) {
 			})
 		})
 	}
+}
+
+// rotateKubernetesByHand starts prod without cluster discovery, pauses it, and replaces its Kubernetes CA.
+// Its workers then cannot renew their certificates until they reboot. It returns the old secrets.
+func (r *env) rotateKubernetesByHand(workers int, finish bool) (old *talos.Secrets) {
+	r.Helper()
+	r.startProd(1, workers, 1)
+	r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.ClusterDiscovery.Disabled = true })
+	r.until("discovery is disabled", r.current(1+workers))
+	r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = true })
+	r.untilCondition(cloudv1.ConditionPaused, "")
+	old = r.prodSecrets()
+	r.rotateByHand(onlyKubernetes, finish, "cp-0", "w-0", "w-1")
+	r.timeout = 30 * time.Minute
+	return old
+}
+
+func (r *env) adoptAndResume() {
+	r.Helper()
+	r.mustAdopt(nil)
+	r.updateSpec("prod", func(s *cloudv1.TenantSpec) { s.Paused = false })
+}
+
+func TestLateAdoptionRebootsExpiredWorkers(t *testing.T) {
+	for name, finished := range map[string]bool{"finished": true, "interrupted": false} {
+		t.Run(name, func(t *testing.T) {
+			inVirtualTime(t, 0, func(r *env) {
+				old := r.rotateKubernetesByHand(2, finished)
+				r.whileServerDown(func() { <-time.After(3 * 24 * time.Hour) })
+				r.untilCondition(cloudv1.ConditionMachinesUnreachable, "expired")
+				r.adoptAndResume()
+				r.untilRotated(3)
+				r.expectReplaced(old, onlyKubernetes)
+				r.expectNoWipes()
+			})
+		})
+	}
+}
+
+// An offline worker holds the rotation while the other one is up to date, and has an expired certificate.
+func TestScalingSkipsExpiredWorker(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.rotateKubernetesByHand(2, true)
+		offline := r.simulated(r.snapshot("prod").At("w-1"))
+		r.whileServerDown(func() {
+			offline.PowerOff()
+			<-time.After(3 * 24 * time.Hour)
+		})
+		r.untilCondition(cloudv1.ConditionMachinesUnreachable, "expired")
+		r.adoptAndResume()
+		r.until("the server reaches w-0", func() bool { return r.snapshot("prod").At("w-0").Status.Connected })
+		r.scale("prod", "w", 3)
+		r.until("the apply has added w-2", func() bool { return r.snapshot("prod").Apply.HasSlot("w-2") })
+		offline.PowerOn()
+		r.untilRotated(4)
+	})
+}
+
+// The prober's connection stays open after the certificate has expired, but no other can be opened.
+func TestWorkerThatExpiresAfterAdoptionIsReported(t *testing.T) {
+	inVirtualTime(t, 0, func(r *env) {
+		r.rotateKubernetesByHand(1, true)
+		r.adoptAndResume()
+		r.untilRotated(2)
+		worker := r.snapshot("prod").At("w-0")
+		client, err := r.access.Client(r.Context(), worker)
+		if err != nil {
+			r.Fatal(err)
+		}
+		client.Close()
+		r.whileServerDown(func() { <-time.After(time.Until(client.CertificateExpiry()) - time.Minute) })
+		r.untilCondition(cloudv1.ConditionMachinesUnreachable, "needs a power cycle")
+		if ready := cluster.Condition(r.snapshot("prod").Tenant.Status.Conditions, meta.ConditionReady); ready.Status == meta.ConditionTrue {
+			r.Error("prod is Ready although its worker is unreachable")
+		}
+		r.scale("prod", "w", 2)
+		r.until("the apply has added w-1", func() bool { return r.snapshot("prod").Apply.HasSlot("w-1") })
+		r.simulated(worker).PowerCycle()
+		r.untilRotated(3)
+	})
 }
 
 func TestPatchThatAcceptsOldCAHoldsRotation(t *testing.T) {

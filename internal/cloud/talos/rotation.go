@@ -160,6 +160,9 @@ func (s *Secrets) During(r *cloudv1.Rotation) *Secrets {
 	}
 	if r.Active() && !r.Cancelable() {
 		next.workerGraceSince = r.RequestedAt.UTC()
+		if deadline := r.WorkerDeadline; deadline != nil && !deadline.After(r.RequestedAt) {
+			next.workerGraceSince = deadline.Add(-time.Second).UTC()
+		}
 	}
 	if next == *s {
 		return s
@@ -170,6 +173,7 @@ func (s *Secrets) During(r *cloudv1.Rotation) *Secrets {
 // WorkerGraceSince returns the start of the rotation that was passed to [Secrets.During], or the zero time
 // unless that is active and has changed credentials. Clients must accept a worker's certificate that has
 // expired since then: the rotation may keep the worker from renewing it until it is told to reboot.
+// If an adoption has found certificates that had already expired, the time precedes the first of those.
 func (s *Secrets) WorkerGraceSince() time.Time { return s.workerGraceSince }
 
 // edit returns secrets that consist of a modified copy of the bundle of s.

@@ -21,7 +21,8 @@ import (
 
 // Adopt makes the secrets that the tenant's control plane runs with the server's own, on behalf of user
 // by. It is for a cluster whose credentials were rotated by hand, or after the database was backed up.
-// If some machines still use or accept a former CA, the resulting rotation finishes the change.
+// If some machines still use or accept a former CA, the resulting rotation finishes the change. If a
+// worker's certificate has expired, it at least reboots the machines, so that the worker finds trustd again.
 //
 // Machines are read with the tenant's credentials or else with creds, which may be nil. Adopt changes
 // none of them. It returns [cloud.ErrRefused] if there is nothing that can be adopted.
@@ -37,7 +38,7 @@ func (r *Rotator) Adopt(ctx context.Context, tenant string, creds *machineapi.Cr
 	if err != nil {
 		return nil, fmt.Errorf("load the secrets of tenant %q: %w", tenant, err)
 	}
-	configs, errUnread := r.readConfigs(ctx, s, current, own, creds)
+	configs, firstExpiry, errUnread := r.readConfigs(ctx, s, current, own, creds)
 	var source config.Provider
 	var unknown []string
 	for _, cfg := range configs {
@@ -58,8 +59,14 @@ func (r *Rotator) Adopt(ctx context.Context, tenant string, creds *machineapi.Cr
 	if slices.ContainsFunc(adopted.Retired(current), func(digest string) bool { return slices.Contains(s.RetiredSecrets(), digest) }) {
 		return nil, cloud.Refusedf("the control plane of tenant %q also has credentials that a rotation has replaced; correct its configuration", tenant)
 	}
-	rotation := adoption(s.Tenant, current, adopted, configs, by)
-	err = r.commit(ctx, s, rotation, adopted, nil)
+	rotation := adoption(s.Tenant, current, adopted, configs, firstExpiry, by)
+	var prepared *talos.Secrets
+	if rotation.Phase == cloudv1.RotationStaging {
+		if prepared, err = adopted.RotatedAtBoot(); err != nil {
+			return nil, fmt.Errorf("prepare the reboots of tenant %q: %w", tenant, err)
+		}
+	}
+	err = r.commit(ctx, s, rotation, adopted, prepared)
 	if errors.Is(err, apply.ErrRunning) || errors.Is(err, store.ErrConflict) {
 		return nil, cloud.Refusedf("tenant %q is being changed; try again once its apply has finished", tenant)
 	}
@@ -70,8 +77,8 @@ func (r *Rotator) Adopt(ctx context.Context, tenant string, creds *machineapi.Cr
 }
 
 // adoption returns the rotation that takes a tenant from its current secrets to the adopted ones, given
-// what its machines run.
-func adoption(t *cloud.Tenant, current, adopted *talos.Secrets, configs []config.Provider, by string) *cloudv1.Rotation {
+// what its machines run and when the first certificate of a worker expires, if any.
+func adoption(t *cloud.Tenant, current, adopted *talos.Secrets, configs []config.Provider, firstExpiry *time.Time, by string) *cloudv1.Rotation {
 	changed := cloudv1.RotationRequest{
 		Talos:      !slices.Equal(current.TalosCA(), adopted.TalosCA()),
 		Kubernetes: !slices.Equal(current.KubernetesCA(), adopted.KubernetesCA()),
@@ -92,24 +99,40 @@ func adoption(t *cloud.Tenant, current, adopted *talos.Secrets, configs []config
 		phase = cloudv1.RotationSwitchingKubernetes
 	case unfinished.Talos:
 		phase = cloudv1.RotationSwitchingTalos
+	case firstExpiry != nil && now.After(*firstExpiry):
+		phase = cloudv1.RotationStaging
+		rotation.RotationRequest = changed
 	default:
 		rotation.RotationRequest = changed
 	}
+	rotation.WorkerDeadline = firstExpiry
 	enter(rotation, phase, current, adopted, now)
 	return rotation
 }
 
-// readConfigs returns the configurations of the machines that respond and belong to the cluster. The
+// readConfigs returns the configurations of the machines that respond and belong to the cluster, and the
+// earliest expiry among the certificates of those that are workers, or nil if none is. The
 // error describes a control-plane machine that is not among them.
 func (r *Rotator) readConfigs(
 	ctx context.Context, s *cluster.Snapshot, current *talos.Secrets, own machineapi.Credentials, other *machineapi.Credentials,
-) (configs []config.Provider, errUnread error) {
+) (configs []config.Provider, firstExpiry *time.Time, errUnread error) {
+	// The change may have kept workers from renewing their certificates. It came after the server's last one.
+	own.WorkerGraceSince = s.Tenant.CreatedAt
+	if last := s.Tenant.Status.Rotation; last != nil {
+		own.WorkerGraceSince = last.RequestedAt
+	}
+	if other != nil {
+		other = new(*other)
+		other.WorkerGraceSince = own.WorkerGraceSince
+	}
 	machines := holders(s)
 	read := make([]config.Provider, len(machines))
+	expiries := make([]time.Time, len(machines))
 	errs := make([]error, len(machines))
 	cluster.ForEach(machines, func(i int, m *cloud.Machine) {
 		fetch := func(c *machineapi.Client) (err error) {
 			read[i], err = c.Config(ctx)
+			expiries[i] = c.CertificateExpiry()
 			return err
 		}
 		errs[i] = r.Access.CallWith(ctx, m, &own, fetch)
@@ -121,11 +144,17 @@ func (r *Rotator) readConfigs(
 		}
 	})
 	for i, m := range machines {
-		if errs[i] == nil {
-			configs = append(configs, read[i])
-		} else if cluster.IsControlPlane(m) {
-			errUnread = fmt.Errorf("cannot read %s: %s", cluster.Describe(m), access.Cause(errs[i]))
+		if errs[i] != nil {
+			if cluster.IsControlPlane(m) {
+				errUnread = fmt.Errorf("cannot read %s: %s", cluster.Describe(m), access.Cause(errs[i]))
+			}
+			continue
+		}
+		configs = append(configs, read[i])
+		expiresFirst := firstExpiry == nil || expiries[i].Before(*firstExpiry)
+		if expiresFirst && !cluster.IsControlPlane(m) {
+			firstExpiry = &expiries[i]
 		}
 	}
-	return configs, errUnread
+	return configs, firstExpiry, errUnread
 }

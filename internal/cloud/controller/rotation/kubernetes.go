@@ -46,9 +46,9 @@ func (w *kubernetesWork) track(s *cluster.Snapshot) {
 	case !r.Kubernetes || r.ID == w.Rotation:
 	case r.Phase == cloudv1.RotationSwitchingKubernetes:
 		*w = kubernetesWork{Rotation: r.ID}
-	case r.Phase == cloudv1.RotationComplete:
+	case r.Phase == cloudv1.RotationStaging, r.Phase == cloudv1.RotationComplete:
 		*w = kubernetesWork{Rotation: r.ID}
-		w.PodsListed = w.mark(s) // Adopting a finished rotation disrupts nothing.
+		w.PodsListed = w.mark(s) // The adopted CA has already replaced the old one.
 	}
 }
 

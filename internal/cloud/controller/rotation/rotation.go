@@ -73,7 +73,7 @@ func (r *Rotator) Step(ctx context.Context, s *cluster.Snapshot) Progress {
 	message := fmt.Sprintf("%s: %v", describe(rotation), err)
 	hasWorkers := slices.ContainsFunc(s.Machines, func(m *cloud.Machine) bool { return !cluster.IsControlPlane(m) })
 	if deadline := rotation.WorkerDeadline; deadline != nil && hasWorkers {
-		message += fmt.Sprintf("; resolve any halt or pause before %s, or talosctl may not reach a worker until the rotation has rebooted it",
+		message += fmt.Sprintf("; from %s on, talosctl may not reach a worker until the rotation has rebooted it, so resolve any halt or pause",
 			deadline.Format(time.RFC3339))
 	}
 	if errors.Is(err, errUnderWay) || errors.Is(err, access.ErrLoading) {
