@@ -191,6 +191,10 @@ func (l *link) recordResult(ctx context.Context, err error) {
 		return
 	}
 	code := "unreachable"
+	var connectErr *agentapi.ConnectError
+	if errors.As(err, &connectErr) && connectErr.Untrusted() {
+		code = "untrusted" // a code of its own, so that it is logged even if it follows an outage
+	}
 	delay := mathrand.N(retry.Delay(l.failures+1, l.network.RetryMin, l.network.RetryMax))
 	if isAPIErr {
 		code = apiErr.Code
