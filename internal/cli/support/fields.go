@@ -29,7 +29,7 @@ var (
 		version goVersion openTofu platform architecture agent_version talosVersion requestedTalosVersion kubernetesVersion
 		configContract config_version configVersion healthy_config_version metald qemu kernel go accelerator
 		power firmware machineType diskBus nicModel bootOrder failover scheduling namespace
-		driver model display delivery resolution targetRole nodeGroup displayStage service requestedBy approvedBy`)
+		driver model display delivery resolution targetRole nodeGroup displayStage service requestedBy approvedBy tfType`)
 	// textFields hold messages, which can quote anything.
 	textFields = fieldSet(`
 		message msg advice error lastError apiServerError failure refusal blocked cause panic stack path field
@@ -90,6 +90,10 @@ func (f *filter) field(name string, value any, inSpec bool) any {
 func (f *filter) object(name string, fields map[string]any, inSpec bool) any {
 	if name == "labels" && !inSpec {
 		return f.labels(fields)
+	}
+	if name == "configSchema" && !inSpec {
+		f.hideDefaults(fields)
+		return omitted
 	}
 	isFreeForm := userFields.Has(name) || (inSpec && !specStructures.Has(name))
 	if isFreeForm && len(fields) > 0 {
@@ -156,6 +160,25 @@ func (f *filter) hideAll(name string, value any) {
 		}
 		if decoded, ok := decodeText(value); ok {
 			f.hideAll(name, decoded)
+		}
+	}
+}
+
+// hideDefaults shows the filter the defaults in a provider's JSON Schema, which the operator can set. The rest is
+// Freehold's own text, and hiding that would remove words such as "configuration" from every message.
+func (f *filter) hideDefaults(schema any) {
+	switch schema := schema.(type) {
+	case []any:
+		for _, item := range schema {
+			f.hideDefaults(item)
+		}
+	case map[string]any:
+		for key, value := range schema {
+			if key == "default" {
+				f.field(key, value, false)
+			} else {
+				f.hideDefaults(value)
+			}
 		}
 	}
 }

@@ -159,3 +159,18 @@ func TestFileNameStaysInItsDirectory(t *testing.T) {
 		t.Error(got)
 	}
 }
+
+func TestProviderSchemaHidesOnlyDefaults(t *testing.T) {
+	f := newFilter()
+	f.document(json.RawMessage(`{"status": {
+		"mappings": [{"tfType": "talos_machine_secrets"}],
+		"configSchema": {
+			"description": "Each boots with its configuration as user data.",
+			"properties": {"network": {"description": "The availability zone", "default": "confidential"}}
+		}
+	}}`))
+	got := f.text("talos_machine_secrets.cluster has a confidential configuration and no availability")
+	if want := "talos_machine_secrets.cluster has a [omitted] configuration and no availability"; got != want {
+		t.Errorf("got  %s\nwant %s", got, want)
+	}
+}
