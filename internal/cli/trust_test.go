@@ -40,9 +40,7 @@ func TestLoginPinsLoopbackKey(t *testing.T) {
 		t.Fatal(got)
 	}
 	other := "sha256:" + strings.Repeat("0", 64)
-	if e := s.fails("whoami", "--fingerprint", other); !strings.Contains(e, fingerprint) {
-		t.Errorf("the error omits the actual fingerprint: %s", e)
-	}
+	has(t, s.fails("whoami", "--fingerprint", other), fingerprint, "freehold rotate tls-key --new-key-file")
 }
 
 func TestLoginRejectsUntrustedServer(t *testing.T) {

@@ -93,7 +93,9 @@ func explainConnectError(err error, e *client.ConnectError) []string {
 			"the key of " + e.Server + " does not match the pinned fingerprint",
 			"pinned:   sha256:" + mismatch.Want,
 			"received: sha256:" + mismatch.Got,
-			"The connection may be intercepted. If the server was reinstalled and prints the received fingerprint at startup, run:",
+			"The connection may be intercepted.",
+			"If the server was restored from before a rotation of its key, give it the current one: freehold rotate tls-key --new-key-file FILE",
+			"If it was reinstalled and prints the received fingerprint at startup, run:",
 			"freehold login " + e.Server + " --fingerprint sha256:" + mismatch.Got,
 		}
 	case e.Untrusted() && cert != nil:
