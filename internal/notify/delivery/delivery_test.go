@@ -133,6 +133,7 @@ var checks = map[string]string{
 	"matrix://:hunter2@example.com?rooms=!a:example.com":                "",
 
 	"hunter2":                        "must be a URL",
+	"example.com:8080/hunter2":       "with a scheme",
 	"smtp://a:hunter2%zz@b":          "must be a URL",
 	"hunter2://example.com":          "must have the scheme",
 	"logger://hunter2":               "must have the scheme",

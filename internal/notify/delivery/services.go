@@ -91,7 +91,7 @@ func parse(rawURL string) (*url.URL, error) {
 	}
 	u, err := url.Parse(rawURL)
 	if err != nil || u.Hostname() == "" {
-		return nil, errors.New("must be a URL with a host, in which special characters are percent-encoded")
+		return nil, errors.New("must be a URL with a scheme and a host, such as https://HOST/PATH, in which special characters are percent-encoded")
 	}
 	if s, _ := newService(u.Scheme); s == nil {
 		return nil, errors.New("must have the scheme " + schemes)
