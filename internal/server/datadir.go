@@ -152,6 +152,13 @@ func (d DataDir) requireDatabase() error {
 		return d.CheckVersion()
 	case errors.Is(err, os.ErrNotExist) && d.used():
 		return explainDamage(fmt.Errorf("%w: %s is missing", store.ErrCorrupt, d.database()))
+	case errors.Is(err, os.ErrPermission):
+		return fmt.Errorf("cannot read %s; run this command as the server's user: %w", d, err)
+	}
+	// The package keeps the server's data below the default directory.
+	packaged := d.Join("server")
+	if info, statErr := os.Stat(packaged); statErr == nil && info.IsDir() {
+		return fmt.Errorf("no server database in %s; did you mean --data %s?", d, packaged)
 	}
 	return fmt.Errorf("no server database in %s; check --data: %w", d, err)
 }

@@ -210,6 +210,11 @@ func TestEarlierBackupGetsTheCurrentKeys(t *testing.T) {
 	if got != want || !readRootKey(t, restored.Data.Join("root.key")).Equal(readRootKey(t, config.Data.Join("root.key"))) {
 		t.Error("the restored server does not have the current keys")
 	}
+	// The commands are repeated after an interruption, or for a key that was never rotated.
+	err = server.RotateRootKey(ctx, server.Rotation{Storage: restored, NewKeyFile: config.Data.Join("root.key")})
+	wantRefusal(t, err, "it is the current one")
+	_, err = server.RotateTLSKey(ctx, server.Rotation{Storage: restored, NewKeyFile: config.Data.Join("tls.key")})
+	wantRefusal(t, err, "it is the current one")
 	startOn(t, restored.Data)
 }
 
@@ -238,4 +243,17 @@ func TestRotationWaitsForStreamNodes(t *testing.T) {
 		}
 		return err
 	}))
+}
+
+func TestRotationExplainsWrongDataDirectory(t *testing.T) {
+	parent := server.DataDir(t.TempDir())
+	packaged := server.DataDir(parent.Join("server"))
+	rotate := func(dir server.DataDir) error {
+		return server.RotateRootKey(t.Context(), server.Rotation{Storage: server.Storage{Data: dir}})
+	}
+	check(t, os.Mkdir(string(packaged), 0o000))
+	wantRefusal(t, rotate(parent), "--data "+string(packaged))
+	if os.Geteuid() != 0 { // root can read any directory
+		wantRefusal(t, rotate(packaged), "as the server's user")
+	}
 }

@@ -51,6 +51,9 @@ func RotateServingKey(current, next []byte, now time.Time) (rotated []byte, keyF
 	if err != nil {
 		return nil, "", err
 	}
+	if key.Equal(previous) {
+		return nil, "", fmt.Errorf("%w: it is the current one, so nothing was changed", ErrKeyReused)
+	}
 	if chain.Has(endorsement) {
 		return nil, "", ErrKeyReused
 	}

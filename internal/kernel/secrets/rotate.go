@@ -64,10 +64,13 @@ func (r *Root) Rotate(tx store.Tx, next *Root, steps ...func(store.Tx, Resealer)
 	if err := r.Check(tx); err != nil {
 		return err
 	}
-	retired := append([]*Root{r}, r.retired...)
-	if slices.ContainsFunc(retired, next.Equal) {
+	if next.Equal(r) {
+		return fmt.Errorf("%w: it is the current one, so nothing was changed", ErrReused)
+	}
+	if slices.ContainsFunc(r.retired, next.Equal) {
 		return ErrReused
 	}
+	retired := append([]*Root{r}, r.retired...)
 	reseal := func(sealed []byte, purpose string) ([]byte, error) {
 		plain, err := r.Unseal(sealed, purpose)
 		if err != nil {
