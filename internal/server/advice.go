@@ -127,6 +127,7 @@ var advice = map[string]map[string]string{
 	},
 	"Stream": {
 		"node_offline":      "Bring its node back online.",
+		"no_desired_state":  "Accept its difference to keep it, or delete it.",
 		"DeadLetters":       "Fix the cause before you replay them.",
 		"BufferStranded":    "Only this node can deliver them.",
 		"BacklogUnreadable": "Free space on the node, or repair or delete the file.",

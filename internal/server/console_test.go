@@ -153,6 +153,17 @@ func TestSummaryHealth(t *testing.T) {
 	}
 }
 
+func TestSummaryExplainsUndeclaredStream(t *testing.T) {
+	s := servertest.New(t)
+	servertest.Put(t, s, hub.Streams, "edge/stray", func(r *hub.Stream) {
+		r.Status.Convergence = hub.Convergence{State: hubv1.ConvergenceUnknown, Reason: hubv1.ReasonNoDesired}
+	})
+	list, _ := summaries(t, s, s.Token, "kind=Stream")
+	if got := list.Items[0]; !strings.Contains(got.Message, "no desired state") || !strings.Contains(got.Advice, "difference") {
+		t.Errorf("got the cause %q and the advice %q", got.Message, got.Advice)
+	}
+}
+
 func TestSummaryTableIsNewestFirst(t *testing.T) {
 	s := servertest.New(t)
 	for _, name := range []string{"b", "a", "c"} {

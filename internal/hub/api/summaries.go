@@ -97,6 +97,9 @@ func summarizeStream(_ store.Reader, stored *store.Object) (*meta.Summary, any, 
 		s.Title = "node configuration"
 		s.Auxiliary = true
 	}
+	if st.ConvergenceReason == hubv1.ReasonNoDesired {
+		s.Message = "its node reports it, but the server has no desired state for it"
+	}
 	if o := st.Observed; o != nil {
 		if o.Failure != nil {
 			s.Message = o.Failure.Message
