@@ -1,0 +1,32 @@
+package server
+
+import (
+	"testing"
+	"time"
+
+	atlasv1 "freehold.dev/freehold/api/atlas"
+	cloudv1 "freehold.dev/freehold/api/cloud"
+	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/kernel/summary"
+)
+
+func TestNewLoadBalancerOfATenantMayLackBackends(t *testing.T) {
+	for _, test := range []struct {
+		name, tenant, reason string
+		age                  time.Duration
+		want                 meta.Health
+	}{
+		{"new", "prod", atlasv1.ReasonNoHealthyBackend, 2 * time.Minute, meta.HealthProgressing},
+		{"old", "prod", atlasv1.ReasonNoHealthyBackend, backendStartTime, meta.HealthWarning},
+		{"without a tenant", "", atlasv1.ReasonNoHealthyBackend, 0, meta.HealthWarning},
+		{"another problem", "prod", atlasv1.ReasonAddressInUse, 0, meta.HealthWarning},
+	} {
+		item := &summary.Item{
+			Summary: meta.Summary{Health: meta.HealthWarning, Reason: test.reason, Labels: map[string]string{cloudv1.LabelTenant: test.tenant}},
+			Object:  atlasv1.LoadBalancer{Metadata: meta.Metadata{CreatedAt: time.Now().Add(-test.age)}},
+		}
+		if got := objectFinding(item, nil).Health; got != test.want {
+			t.Errorf("%s: the health is %s, want %s", test.name, got, test.want)
+		}
+	}
+}
