@@ -49,10 +49,11 @@ func hostPort(port atlasv1.LoadBalancerPort) metalv1.LoadBalancerPort {
 	return p
 }
 
-// ForHost returns the instances that a host should run. It forgets the unknown ones that those displace.
+// ForHost returns the instances that a host should run. If a stored and an unknown one conflict, the unknown
+// one stays if it claims to be later, and is otherwise forgotten.
 func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv1.LoadBalancer, _ error) {
 	var all []*atlas.LoadBalancer
-	var unknown []metalv1.LoadBalancer
+	var unknown []unknownInstance
 	err := c.Store.View(ctx, func(r store.Reader) (err error) {
 		if unknown, _, err = c.unknownOn(r, host); err != nil {
 			return err
@@ -64,26 +65,28 @@ func (c *Controller) ForHost(ctx context.Context, host string) (configs []metalv
 		return nil, err
 	}
 	for _, lb := range all {
-		if lb.Deleting() {
+		config := hostConfig(lb, host)
+		replaced := slices.ContainsFunc(unknown, func(in unknownInstance) bool { return in.conflictsWith(config) && in.claimsToFollow(lb) })
+		if lb.Deleting() || replaced {
 			continue
 		}
-		config := hostConfig(lb, host)
 		if config.Record, err = c.RecordKeys.Encode(recordOf(lb)); err != nil {
 			return nil, err
 		}
 		configs = append(configs, config)
 	}
-	for _, config := range unknown {
-		conflicts := func(other metalv1.LoadBalancer) bool {
-			return other.MeshIPv4 == config.MeshIPv4 || other.Address == config.Address
-		}
-		if len(configs) < metalv1.MaxLoadBalancers && !slices.ContainsFunc(configs, conflicts) {
-			configs = append(configs, config)
+	for _, in := range unknown {
+		if len(configs) < metalv1.MaxLoadBalancers && !slices.ContainsFunc(configs, in.conflictsWith) {
+			configs = append(configs, in.config)
 		} else {
-			c.forget(host, config.ID)
+			c.forget(host, in.config.ID)
 		}
 	}
 	return configs, nil
+}
+
+func (in unknownInstance) conflictsWith(other metalv1.LoadBalancer) bool {
+	return other.MeshIPv4 == in.config.MeshIPv4 || other.Address == in.config.Address
 }
 
 // forget drops a foreign instance that the next sync removes from its host. If that sync fails, the host's
@@ -92,7 +95,7 @@ func (c *Controller) forget(host, id string) {
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	// Readers use the slice without the mutex.
-	c.foreign[host] = slices.DeleteFunc(slices.Clone(c.foreign[host]), func(lb metalv1.LoadBalancer) bool { return lb.ID == id })
+	c.foreign[host] = slices.DeleteFunc(slices.Clone(c.foreign[host]), func(in unknownInstance) bool { return in.config.ID == id })
 }
 
 func hostConfig(lb *atlas.LoadBalancer, host string) metalv1.LoadBalancer {
@@ -130,16 +133,16 @@ func (rec record) loadBalancer() *atlas.LoadBalancer {
 }
 
 // Recover stores those of a host's load balancers that are newer than the database, as they are after a restore
-// from a backup. The next sync would otherwise revert or remove them. Unknown ones of another server or of an
-// earlier root key keep serving, and become differences.
+// from a backup. The next sync would otherwise revert or remove them. Those that another server or an
+// earlier root key has signed instead keep serving, and become differences.
 func (c *Controller) Recover(ctx context.Context, host string, found []metalv1.LoadBalancer) error {
-	var foreign []metalv1.LoadBalancer
+	var foreign []unknownInstance
 	for _, config := range found[:min(len(found), metalv1.MaxLoadBalancers)] {
 		var rec record
 		if !c.RecordKeys.Decode(config.Record, &rec) {
 			wellFormed := len(validation.IsDNS1123Label(config.ID)) == 0 && config.Address.Is4() && config.MeshIPv4.Is4()
 			if wellFormed {
-				foreign = append(foreign, config)
+				foreign = append(foreign, unknownInstance{host: host, config: config, record: untrustedRecord(config)})
 			}
 			continue
 		}

@@ -53,14 +53,14 @@ type Controller struct {
 	mu      sync.Mutex
 	reports map[string][]metalv1.LoadBalancerReport
 	// foreign has, by host, the instances that the current key has not signed, as they were last read.
-	foreign map[string][]metalv1.LoadBalancer
+	foreign map[string][]unknownInstance
 }
 
 // Add registers the controller with m. Call it before Observe and Recover.
 func (c *Controller) Add(m *reconcile.Manager) error {
 	c.wake = func(controller string) { m.Wake(controller, regionKey) }
 	c.reports = map[string][]metalv1.LoadBalancerReport{}
-	c.foreign = map[string][]metalv1.LoadBalancer{}
+	c.foreign = map[string][]unknownInstance{}
 	err := m.Add(reconcile.Controller{
 		Name: unknownControllerName, Reconciler: reconcile.Func(c.reconcileUnknown), BackoffMax: 10 * time.Second,
 		Sources: []reconcile.Source{differences.Source(kind, func(meta.ObjectReference) string { return regionKey })},
@@ -177,6 +177,9 @@ func (c *Controller) loadRegion(r store.Reader, all []*atlas.LoadBalancer) (*reg
 	c.mu.Lock()
 	defer c.mu.Unlock()
 	loaded.reports = maps.Clone(c.reports)
+	for name := range loaded.hosts {
+		loaded.foreign = append(loaded.foreign, c.foreign[name]...)
+	}
 	return loaded, nil
 }
 
@@ -208,6 +211,13 @@ func (r *region) plan(lb *atlas.LoadBalancer, backends []atlasv1.LoadBalancerBac
 		awaited := r.awaitedRemovals(lb)
 		atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reasonDeleting, awaited)
 		return plan{lb: lb, status: *s, remove: awaited == "" && slices.Contains(lb.Finalizers, atlasv1.Finalizer)}
+	}
+	// A new revision would replace what the hosts have.
+	if slices.ContainsFunc(r.foreign, func(in unknownInstance) bool { return in.contradicts(lb) }) {
+		s.ObservedGeneration = old.ObservedGeneration
+		message := "a host has a later version than the database; " + differences.Hint(atlas.UnknownBalancerReference(lb.UID))
+		atlas.SetCondition(&s.Readiness, meta.ConditionReady, false, reasonDiffers, message)
+		return plan{lb: lb, status: *s}
 	}
 	s.Backends = backends
 	s.Instances = r.place(&next)

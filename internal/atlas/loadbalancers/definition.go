@@ -36,7 +36,7 @@ func Definition() *resource.Definition[atlasv1.LoadBalancerSpec, atlasv1.LoadBal
 			Manifests: meta.ManifestRules{Exported: true, Order: -3, OwnerLabel: atlasv1.LabelOwner},
 			Health: summary.Rules{
 				reasonNoHost: meta.HealthFailing, reasonHostError: meta.HealthFailing, reasonHostUnreachable: meta.HealthFailing,
-				atlasv1.ReasonAddressInUse: meta.HealthFailing, atlasv1.ReasonNoHealthyBackend: meta.HealthWarning,
+				atlasv1.ReasonAddressInUse: meta.HealthFailing, atlasv1.ReasonNoHealthyBackend: meta.HealthWarning, reasonDiffers: meta.HealthWarning,
 			},
 			Columns: []meta.Column{
 				{Name: "READY", JSONPath: `{.status.conditions[?(@.type=="Ready")].status}`, Default: "False"},

@@ -6,6 +6,7 @@ import (
 	"fmt"
 	"net/netip"
 	"slices"
+	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
 
@@ -21,7 +22,7 @@ import (
 // maxRecordBytes limits what a host can make the server store.
 const maxRecordBytes = 256 << 10
 
-// unknownInstance is an instance that another server has configured. All of it is taken on its host's word.
+// unknownInstance is an instance that the current key has not signed. All of it is taken on its host's word.
 type unknownInstance struct {
 	host   string
 	config metalv1.LoadBalancer
@@ -43,7 +44,8 @@ func (u unknownBalancer) latest() unknownInstance {
 	return latest
 }
 
-// untrustedRecord returns the record in config, or nil if it is not valid.
+// untrustedRecord returns the record in config, or nil if it is not valid. Revisions in the future become
+// the present, so that they cannot outlast a later decision of the operator.
 func untrustedRecord(config metalv1.LoadBalancer) *record {
 	var rec record
 	if len(config.Record) > maxRecordBytes || !atlas.DecodeUnverified(config.Record, &rec) {
@@ -55,6 +57,9 @@ func untrustedRecord(config metalv1.LoadBalancer) *record {
 	if !matches || !valid || !rec.isConfinedTo(atlas.NetworkOf(config.MeshIPv4)) {
 		return nil
 	}
+	now := time.Now().UnixMilli()
+	rec.Revision = min(rec.Revision, now)
+	rec.SpecRevision = min(rec.SpecRevision, now)
 	return &rec
 }
 

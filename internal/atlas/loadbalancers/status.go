@@ -16,6 +16,7 @@ const (
 	reasonNoHost          = "NoHost"
 	reasonHostError       = "HostError"
 	reasonHostUnreachable = "HostUnreachable"
+	reasonDiffers         = "Differs"
 	reasonDeleting        = "Deleting"
 )
 

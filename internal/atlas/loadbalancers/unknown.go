@@ -18,10 +18,10 @@ import (
 	"freehold.dev/freehold/internal/kernel/store"
 )
 
-// unknownOn returns the foreign instances on a host that have not been adopted. The undecided ones are sent
-// back unchanged, and only to that host, so a false report cannot configure another. The deleting ones
-// have been deleted, but may still be serving.
-func (c *Controller) unknownOn(r store.Reader, host string) (undecided, deleting []metalv1.LoadBalancer, _ error) {
+// unknownOn returns the foreign instances on a host that the database lacks or contradicts. The undecided ones
+// are sent back unchanged, and only to that host, so a false report cannot configure another. The deleting
+// ones have been deleted, but may still be serving.
+func (c *Controller) unknownOn(r store.Reader, host string) (undecided, deleting []unknownInstance, _ error) {
 	c.mu.Lock()
 	foreign := c.foreign[host]
 	reports, hasReported := c.reports[host]
@@ -33,8 +33,9 @@ func (c *Controller) unknownOn(r store.Reader, host string) (undecided, deleting
 	if err != nil {
 		return nil, nil, fmt.Errorf("list load balancers: %w", err)
 	}
-	for _, config := range foreign {
-		adopted := slices.ContainsFunc(stored, func(lb *atlas.LoadBalancer) bool { return lb.UID == config.ID })
+	for _, in := range foreign {
+		config := in.config
+		adopted := slices.ContainsFunc(stored, func(lb *atlas.LoadBalancer) bool { return lb.UID == config.ID && !in.contradicts(lb) })
 		running := slices.ContainsFunc(reports, func(report metalv1.LoadBalancerReport) bool { return report.ID == config.ID })
 		deleted, err := wasDeleted(r, config.ID)
 		switch {
@@ -42,9 +43,9 @@ func (c *Controller) unknownOn(r store.Reader, host string) (undecided, deleting
 			return nil, nil, err
 		case adopted:
 		case !deleted:
-			undecided = append(undecided, config)
+			undecided = append(undecided, in)
 		case running || !hasReported:
-			deleting = append(deleting, config)
+			deleting = append(deleting, in)
 		}
 	}
 	return undecided, deleting, nil
@@ -81,9 +82,9 @@ func (c *Controller) withUnknown(r store.Reader, name string) (*atlas.Host, erro
 		return nil, err
 	}
 	var entries []atlasv1.UnknownLoadBalancer
-	for i, config := range slices.Concat(undecided, deleting) {
+	for i, in := range slices.Concat(undecided, deleting) {
 		entries = append(entries, atlasv1.UnknownLoadBalancer{
-			ID: config.ID, Addresses: []netip.Addr{config.MeshIPv4, config.Address}, Deleting: i >= len(undecided),
+			ID: in.config.ID, Addresses: []netip.Addr{in.config.MeshIPv4, in.config.Address}, Deleting: i >= len(undecided),
 		})
 	}
 	if resource.EqualJSON(entries, host.Status.UnknownLoadBalancers) {
@@ -169,8 +170,11 @@ func (c *Controller) resolveAll(tx store.Tx, hosts []*atlas.Host) error {
 		if err != nil {
 			return err
 		}
-		for _, config := range undecided {
-			byID[config.ID] = append(byID[config.ID], unknownInstance{host: host.Name, config: config, record: untrustedRecord(config)})
+		for _, in := range undecided {
+			if in.record != nil {
+				in.record = new(*in.record) // fit may change it
+			}
+			byID[in.config.ID] = append(byID[in.config.ID], in)
 		}
 	}
 	for _, id := range slices.Sorted(maps.Keys(byID)) {
@@ -183,8 +187,14 @@ func (c *Controller) resolveAll(tx store.Tx, hosts []*atlas.Host) error {
 
 // resolve records the difference of u, and carries out its resolution if it has one.
 func (c *Controller) resolve(tx store.Tx, u unknownBalancer) error {
-	finding, err := c.finding(tx, u)
+	stored, err := u.stored(tx)
 	if err != nil {
+		return err
+	}
+	var finding meta.Finding
+	if stored != nil {
+		finding = c.changedFinding(u, stored)
+	} else if finding, err = c.finding(tx, u); err != nil {
 		return err
 	}
 	resolution, err := differences.Record(tx, finding)
@@ -193,6 +203,8 @@ func (c *Controller) resolve(tx store.Tx, u unknownBalancer) error {
 		return err
 	case resolution == meta.ResolutionAccept:
 		err = u.latest().record.restore(tx)
+	case stored != nil:
+		err = reassert(tx, stored)
 	default:
 		err = tx.PutBlob(tombstoneBlobs+finding.Object.Name, []byte(finding.Object.Name))
 	}
