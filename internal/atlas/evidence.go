@@ -48,6 +48,8 @@ type EvidenceStatus struct {
 	RemovedAt time.Time `json:"removedAt,omitzero"`
 	// Foreign is set if a host has this one as a peer, but this installation did not configure that.
 	Foreign *ForeignPeer `json:"foreign,omitempty"`
+	// Hearsay is set if only a record that cannot be verified contradicts the stored host.
+	Hearsay *Hearsay `json:"hearsay,omitempty"`
 	// Generation is that of the stored host when the evidence was found.
 	Generation int64 `json:"generation,omitempty"`
 
@@ -64,12 +66,24 @@ type EvidenceStatus struct {
 type ForeignPeer struct {
 	Reporter      string `json:"reporter"`
 	MeshPublicKey string `json:"meshPublicKey"`
+	// RegisteredAt is when the peer joined according to a record that cannot be verified, if there is one.
+	RegisteredAt time.Time `json:"registeredAt,omitzero"`
+}
+
+// Hearsay is what a record that the current root key has not signed says about a stored host. An intruder may
+// have written it, so it only makes the server wait for the operator. It is never signed or sent to another host.
+type Hearsay struct {
+	Reporter string `json:"reporter"`
+	// Either Entry or RemovedAt is set. The fields mean the same as in [EvidenceStatus].
+	Entry      *HostEntry `json:"entry,omitempty"`
+	RemovedAt  time.Time  `json:"removedAt,omitzero"`
+	Generation int64      `json:"generation,omitempty"`
 }
 
 // Open reports whether the evidence is yet to be resolved. Resolved evidence is kept until the host has
 // reported its VMs.
 func (e *EvidenceStatus) Open() bool {
-	return e.Entry != nil || e.Announced != nil || e.Foreign != nil || !e.RemovedAt.IsZero()
+	return e.Entry != nil || e.Announced != nil || e.Foreign != nil || e.Hearsay != nil || !e.RemovedAt.IsZero()
 }
 
 // HostEvidence is the stored kind of [Evidence]. [ByAddress] indexes it like [Hosts].

@@ -107,8 +107,9 @@ func (r *rotatedRegion) forge(root *secrets.Root) {
 		"name": "forged", "uid": lb.ID, "spec": object{"address": lb.Address, "network": "default"},
 	})
 	_, err := r.Host("h1").Client().Sync(r.t.Context(), metalv1.Sync{
-		Record:        sign("freehold atlas roster key", object{"removed": object{"h2": time.Now()}}),
-		LoadBalancers: []metalv1.LoadBalancer{lb},
+		Record:         sign("freehold atlas roster key", object{"removed": object{"h2": time.Now()}}),
+		LoadBalancers:  []metalv1.LoadBalancer{lb},
+		WireGuardPeers: r.Host("h1").LastSync().WireGuardPeers,
 	})
 	check(r.t, err)
 }
@@ -121,7 +122,7 @@ func TestRetiredRootKeyCannotForgeRecords(t *testing.T) {
 		r.start()
 		r.wantPeers("h1", "h2")
 		r.wantPeers("h2", "h1")
-		r.wantDifferences("loadbalancer-forged Unknown")
+		r.wantDifferences("host-h2 Missing", "loadbalancer-forged Unknown")
 		if atlastest.Get(r.Region, atlas.LoadBalancers, "forged") != nil {
 			r.t.Error("the old key has created a load balancer")
 		}
@@ -162,6 +163,20 @@ func TestBackupFromBeforeRotationVerifiesLaterRecords(t *testing.T) {
 		restore()
 		r.start()
 		r.wantPeers("h1")
+		r.wantDifferences("host-h2 Missing")
+	})
+}
+
+func TestRestoredServerWithNewKeyKeepsRemovedHostOut(t *testing.T) {
+	withRotatedRegion(t, func(r *rotatedRegion) {
+		restore := r.backUp()
+		r.server.RawClient(r.t, r.server.Token).Do(http.MethodDelete, "/api/v1/hosts/h2", nil).Want(http.StatusOK)
+		r.settle()
+		restore()
+		r.rotate()
+		r.start()
+		r.wantPeers("h1")
+		r.wantPeers("h2")
 		r.wantDifferences("host-h2 Missing")
 	})
 }

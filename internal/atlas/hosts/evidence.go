@@ -80,12 +80,17 @@ func (d *dossier) isNews(entry *atlas.HostEntry) bool {
 	return d.host == nil || entry.Compare(entryOf(d.host)) > 0
 }
 
+// addPlacement notes whether entry reveals VMs that the database lacks.
+func (d *dossier) addPlacement(entry *atlas.HostEntry) {
+	if d.host != nil && entry.LastPlacedAt.After(latest(d.host.Status.LastPlacedAt, d.host.CreatedAt)) {
+		d.evidence.Outdated = true
+	}
+}
+
 // addEntry adds a signed entry to the evidence, unless it says nothing new.
 func (d *dossier) addEntry(entry *atlas.HostEntry) {
 	e := &d.evidence
-	if d.host != nil && entry.LastPlacedAt.After(latest(d.host.Status.LastPlacedAt, d.host.CreatedAt)) {
-		e.Outdated = true
-	}
+	d.addPlacement(entry)
 	if !d.isNews(entry) {
 		return
 	}
@@ -151,7 +156,7 @@ func (d *dossier) addRemoval(at time.Time) (record bool) {
 // addForeign adds a peer that no signed entry explains, unless the database knows its name.
 func (d *dossier) addForeign(peer *atlas.ForeignPeer) {
 	e := &d.evidence
-	if d.host == nil && !e.Open() && !d.removed.covers(d.name, time.Time{}) {
+	if d.host == nil && !e.Open() && !d.removed.covers(d.name, peer.RegisteredAt) {
 		e.Foreign = peer
 		e.Detached = true
 	}
@@ -165,8 +170,13 @@ func removalIsLatest(e *atlas.EvidenceStatus) bool {
 
 // testimony is the configuration that a host has.
 type testimony struct {
-	host      string
-	roster    *roster
+	host string
+	// roster is empty unless the current key has signed the host's record. Otherwise unverifiedRecord
+	// is that record, and unverified is its content.
+	roster           *roster
+	unverified       roster
+	unverifiedRecord string
+
 	peers     []metalv1.Peer
 	zones     []metalv1.NameZone
 	balancers []metalv1.LoadBalancer
@@ -188,6 +198,9 @@ func (t *testimony) foreignPeers(r store.Reader) (map[string]*atlas.ForeignPeer,
 	for _, p := range t.peers {
 		if t.roster.Hosts[p.Node] == nil && len(foreign) < maxForeignPeers {
 			foreign[p.Node] = &atlas.ForeignPeer{Reporter: t.host, MeshPublicKey: p.PublicKey}
+			if entry := t.unverified.Hosts[p.Node]; entry != nil {
+				foreign[p.Node].RegisteredAt = entry.RegisteredAt
+			}
 		}
 	}
 	return foreign, nil
@@ -200,11 +213,13 @@ func (t *testimony) news(r store.Reader) (changed []*dossier, record removals, _
 		return nil, nil, err
 	}
 	names := map[string]bool{}
-	for name := range t.roster.Hosts {
-		names[name] = true
-	}
-	for name := range t.roster.Removed {
-		names[name] = true
+	for _, listed := range []*roster{t.roster, &t.unverified} {
+		for name := range listed.Hosts {
+			names[name] = true
+		}
+		for name := range listed.Removed {
+			names[name] = true
+		}
 	}
 	foreign, err := t.foreignPeers(r)
 	if err != nil {
@@ -228,6 +243,9 @@ func (t *testimony) news(r store.Reader) (changed []*dossier, record removals, _
 		}
 		if peer := foreign[name]; peer != nil {
 			d.addForeign(peer)
+		}
+		if d.host != nil {
+			d.addHearsay(t.hearsayAbout(d.host))
 		}
 		if d.changed() {
 			changed = append(changed, d)

@@ -19,6 +19,9 @@ type inheritance struct {
 	// routes has the name of the peer for each address.
 	routes map[netip.Addr]string
 	names  []inheritedName
+	// lacks has the members that the host does not have as peers, and the host itself if it has no peers at all.
+	// Each stays out only while an unverified record says that it was removed.
+	lacks map[string]bool
 }
 
 type inheritedPeer struct {
@@ -30,7 +33,7 @@ type inheritedPeer struct {
 // inherit records the configuration that a member has. Unknown VMs or load balancers give it every route in its
 // next sync, before its status shows that it needs them.
 func (t *table) inherit(from *testimony, hasUnknownVMs bool) {
-	in := inheritance{peers: map[string]inheritedPeer{}, routes: map[netip.Addr]string{}}
+	in := inheritance{peers: map[string]inheritedPeer{}, routes: map[netip.Addr]string{}, lacks: map[string]bool{}}
 	for _, p := range from.peers {
 		peer := inheritedPeer{publicKey: p.PublicKey, endpoint: p.Endpoint}
 		if entry := from.roster.Hosts[p.Node]; entry != nil {
@@ -47,8 +50,16 @@ func (t *table) inherit(from *testimony, hasUnknownVMs bool) {
 	defer t.mu.Unlock()
 	if m := t.members[from.host]; m != nil {
 		in.names = t.unknownNames(from.zones)
+		for name := range t.members {
+			if _, has := in.peers[name]; !has && (name != from.host || len(in.peers) == 0) {
+				in.lacks[name] = true
+			}
+		}
 		m.inherited = in
-		unknown := func(lb metalv1.LoadBalancer) bool { return t.balancers[lb.ID] == nil }
+		unknown := func(lb metalv1.LoadBalancer) bool {
+			stored := t.balancers[lb.ID]
+			return stored == nil || lb.Revision > stored.Status.Revision
+		}
 		m.needsAll = hasUnknownVMs || slices.ContainsFunc(from.balancers, unknown)
 	}
 }
@@ -102,21 +113,35 @@ func (t *table) active(name string, h *history) *atlas.Host {
 	return nil
 }
 
+// staysOut reports whether a member gets no configuration. An unverified removal is enough only if the
+// member has none already.
+func (t *table) staysOut(name string, h *history) bool {
+	t.mu.Lock()
+	defer t.mu.Unlock()
+	return t.members[name].staysOut(name, h)
+}
+
+func (m *member) staysOut(name string, h *history) bool {
+	return h.wasRemoved(name) || (m.inherited.lacks[name] && h.mayBeRemoved(name))
+}
+
 // prunePeers drops the inherited peers that the database has caught up with or has removed. The caller
 // holds the mutex.
 func (t *table) prunePeers(in *inheritance, h *history) {
+	maps.DeleteFunc(in.lacks, func(name string, _ bool) bool { return !h.mayBeRemoved(name) })
 	if len(in.peers) == 0 {
 		return
 	}
 	byKey := map[string]string{}
 	for name := range t.members {
-		if host := t.active(name, h); host != nil {
+		if host := t.active(name, h); host != nil && !in.lacks[name] {
 			byKey[host.Status.Registration.MeshPublicKey] = name
 		}
 	}
 	for name, peer := range in.peers {
 		host := t.active(name, h)
-		caughtUp := host != nil && !peer.registeredAt.After(host.Status.RegisteredAt)
+		undecided := h.isUndecided(name)
+		caughtUp := host != nil && !undecided && !peer.registeredAt.After(host.Status.RegisteredAt)
 		if owner := byKey[peer.publicKey]; owner != "" && owner != name { // it has joined under another name
 			caughtUp = true
 			for address, via := range in.routes {
@@ -125,7 +150,8 @@ func (t *table) prunePeers(in *inheritance, h *history) {
 				}
 			}
 		}
-		if caughtUp || h.wasRemoved(name) || h.removed.covers(name, peer.registeredAt) {
+		removed := !undecided && h.removed.covers(name, peer.registeredAt)
+		if caughtUp || removed || h.wasRemoved(name) {
 			delete(in.peers, name)
 		}
 	}

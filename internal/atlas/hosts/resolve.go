@@ -94,7 +94,9 @@ func (s *Syncer) examine(ctx context.Context, name string, entry *atlas.HostEntr
 	if err != nil {
 		return nil, err
 	}
-	t.peers = nil // a machine that is not in the region is believed only as far as the roster is signed
+	// A machine that is not in the region is believed only as far as the roster is signed.
+	t.peers = nil
+	t.unverified = roster{}
 	if err := t.note(ctx, s.config.Store); err != nil {
 		return nil, fmt.Errorf("record the roster of host %s: %w", name, err)
 	}
@@ -126,13 +128,13 @@ func (d *dossier) advance(tx store.Tx, p probe) error {
 			e.Listed = true
 		}
 	}
-	finding, differs := d.finding(p.err)
+	finding, differs, subject := d.question(p.err)
 	if !differs {
 		return d.enforce(tx)
 	}
 	if finding.Accept.Refusal == "" {
 		var err error
-		if finding.Accept.Refusal, err = d.obstacle(tx); err != nil {
+		if finding.Accept.Refusal, err = subject.obstacle(tx); err != nil {
 			return err
 		}
 	}
@@ -140,8 +142,10 @@ func (d *dossier) advance(tx store.Tx, p probe) error {
 	case err != nil:
 		return err
 	case resolution == meta.ResolutionEnforce:
+		*d = *subject
 		return d.enforce(tx)
 	case resolution == meta.ResolutionAccept && finding.Accept.Refusal == "":
+		*d = *subject
 		return d.accept(tx)
 	}
 	return nil
@@ -159,6 +163,9 @@ func (d *dossier) dropObsolete(tx store.Tx) error {
 	if d.host == nil || e.RemovedAt.Before(d.host.Status.RegisteredAt) {
 		e.RemovedAt = time.Time{}
 	}
+	if e.Hearsay != nil && !d.isOpenQuestion(e.Hearsay) {
+		e.Hearsay = nil
+	}
 	successor := d.host
 	if e.Foreign != nil && successor == nil {
 		name, err := ownerOf(tx, meshKeyClaim(e.Foreign.MeshPublicKey))
@@ -170,7 +177,7 @@ func (d *dossier) dropObsolete(tx store.Tx) error {
 		}
 	}
 	joined := d.host != nil || (successor != nil && atlas.HostResponds(successor))
-	if joined || d.removed.covers(d.name, time.Time{}) {
+	if e.Foreign != nil && (joined || d.removed.covers(d.name, e.Foreign.RegisteredAt)) {
 		e.Foreign = nil
 	}
 	awaitsReport := d.host != nil && !atlas.HostResponds(d.host)

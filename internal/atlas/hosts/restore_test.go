@@ -38,6 +38,10 @@ type region struct {
 	identities   sync.Map
 	certificates map[string]string
 	stop         func()
+	// rosterKey is set by a restore that replaces the key.
+	rosterKey []byte
+	// rekey makes each restore replace the key.
+	rekey bool
 }
 
 func runRegion(t *testing.T, hosts []string, test func(*testing.T, *region)) {
@@ -91,6 +95,9 @@ func (r *region) boot() {
 	machines := vms.New(vms.Config{Store: r.Store, Connect: r.connect, Mesh: testMesh, ImageSpec: images.New(images.Config{}).ImageSpec})
 	config := r.config()
 	config.Connect, config.Observe = r.connect, machines.Observe
+	if r.rosterKey != nil {
+		config.RosterKeys = atlas.RecordKeys{Current: r.rosterKey}
+	}
 	syncer := NewSyncer(config)
 	mover := migrations.New(migrations.Config{Store: r.Store, Connect: r.connect, Signer: signer, Informed: syncer.Informed, Hold: machines.Hold})
 	stopControllers, stopSyncer := r.Run(machines.Add, mover.Add, syncer.Add), testkit.Run(r.t, syncer.Run)
@@ -117,6 +124,9 @@ func (r *region) backUp() (restore func()) {
 	pass(time.Second)
 	return func() {
 		r.stop()
+		if r.rekey {
+			r.rosterKey = append(r.rosterKey, 'k')
+		}
 		r.open(dir)
 		r.boot()
 	}
@@ -279,7 +289,7 @@ func TestUnreachableUnknownHostIsExpelled(t *testing.T) {
 }
 
 func TestUnreachableHostThatGotVMsAfterBackup(t *testing.T) {
-	runRegion(t, []string{"h1", "h2", "h3"}, func(t *testing.T, r *region) {
+	runWithEitherKey(t, []string{"h1", "h2", "h3"}, func(t *testing.T, r *region) {
 		r.create("stays", "h1")
 		restore := r.backUp()
 		late := r.create("late", "h2")
@@ -401,7 +411,7 @@ func TestOnlyHostAnnouncesItself(t *testing.T) {
 func TestHostThatWasRemovedAfterBackup(t *testing.T) {
 	for _, resolution := range []meta.Resolution{meta.ResolutionAccept, meta.ResolutionEnforce} {
 		t.Run(string(resolution), func(t *testing.T) {
-			runRegion(t, []string{"h1", "h2"}, func(t *testing.T, r *region) {
+			runWithEitherKey(t, []string{"h1", "h2"}, func(t *testing.T, r *region) {
 				restore := r.backUp()
 				r.call("DELETE /api/v1/hosts/h2", nil, 200, "")
 				pass(time.Second)
@@ -467,7 +477,7 @@ func TestHostThatRejoinedAfterBackup(t *testing.T) {
 func TestDrainThatWasStoppedAfterBackup(t *testing.T) {
 	for resolution, want := range map[meta.Resolution]string{meta.ResolutionAccept: "h1", meta.ResolutionEnforce: "h2"} {
 		t.Run(string(resolution), func(t *testing.T) {
-			runRegion(t, []string{"h1", "h2"}, func(t *testing.T, r *region) {
+			runWithEitherKey(t, []string{"h1", "h2"}, func(t *testing.T, r *region) {
 				r.create("web", "")
 				r.stop()
 				r.setSpec("h1", atlasv1.HostSpec{Drain: true})

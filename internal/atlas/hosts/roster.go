@@ -22,15 +22,6 @@ type roster struct {
 // maxRosterRemovals is how many of the latest removals a roster lists.
 const maxRosterRemovals = 256
 
-// decodeRoster returns the roster in record. It is empty unless the current key has signed it.
-func decodeRoster(keys atlas.RecordKeys, record string) *roster {
-	r := &roster{}
-	if !keys.Decode(record, r) {
-		return &roster{}
-	}
-	return r
-}
-
 // entryOf returns the complete entry of a stored host.
 func entryOf(host *atlas.Host) *atlas.HostEntry {
 	s := &host.Status

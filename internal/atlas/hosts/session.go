@@ -44,7 +44,9 @@ type session struct {
 	heard bool
 	// fence is replaced whenever heard is not set, so that a sync that failed cannot undo a later one.
 	fence string
-	// removed is set while the host is known to have been removed after the database was backed up.
+	// unverifiedRecord is the record that the host had, unless it was verified or has been replaced.
+	unverifiedRecord string
+	// removed is set while the host stays out of the mesh, because it was removed after the database was backed up.
 	removed bool
 	// recordFailed keeps a lasting store error from being logged every time.
 	recordFailed bool
@@ -207,9 +209,13 @@ func (s *Syncer) hear(ctx context.Context, name string, client *metal.Client) (*
 	}
 	// No server has configured a peer whose name is not valid for a host.
 	peers := slices.DeleteFunc(region.WireGuardPeers, func(p metalv1.Peer) bool { return len(hostInfo.CheckName(p.Node)) > 0 })
-	return &testimony{
-		host: name, roster: decodeRoster(s.config.RosterKeys, region.Record), peers: peers, zones: region.NameZones, balancers: region.LoadBalancers,
-	}, nil
+	t := &testimony{host: name, roster: &roster{}, peers: peers, zones: region.NameZones, balancers: region.LoadBalancers}
+	if !s.config.RosterKeys.Decode(region.Record, t.roster) {
+		t.roster = &roster{}
+		t.unverified = decodeUnverifiedRoster(region.Record, time.Now().UTC())
+		t.unverifiedRecord = region.Record
+	}
+	return t, nil
 }
 
 // learn preserves the parts of the host's configuration that the database lacks.
@@ -227,6 +233,7 @@ func (x *session) learn(ctx context.Context, client *metal.Client, report *metal
 		}
 	}
 	x.table.inherit(t, len(x.table.unreserved(x.name, report.VirtualMachines)) > 0)
+	x.unverifiedRecord = t.unverifiedRecord
 	x.heard = true
 	return nil
 }
@@ -240,11 +247,11 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 		return nil, fmt.Errorf("read the server's database: %w", err)
 	}
 	sync := metalv1.Sync{WireGuardPeers: x.table.peers(x.name, x.config.Mesh, h)}
-	if sync.Record, err = x.config.RosterKeys.Encode(x.table.rosterFor(x.name, h)); err != nil {
+	if sync.Record, err = x.nextRecord(h); err != nil {
 		return nil, err
 	}
 	sync.ManagementEndpoints = x.table.managementEndpoints(sync.WireGuardPeers)
-	x.removed = h.wasRemoved(x.name)
+	x.removed = x.table.staysOut(x.name, h)
 	if !x.removed {
 		sync.TrustedKeys = []metalv1.TrustedKey{x.config.TrustedKey}
 		sync.NameZones = x.table.zones(x.name)
@@ -270,6 +277,16 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 		return x.reportDespite(ctx, client, err)
 	}
 	return report, err
+}
+
+// nextRecord returns the record for the host to keep. An unverified one stays until all hearsay is resolved:
+// a signed roster cannot carry that, so it would be lost if the same backup were restored again.
+func (x *session) nextRecord(h *history) (string, error) {
+	if x.unverifiedRecord != "" && h.hasHearsay() {
+		return x.unverifiedRecord, nil
+	}
+	x.unverifiedRecord = ""
+	return x.config.RosterKeys.Encode(x.table.rosterFor(x.name, h))
 }
 
 // reportDespite returns the report of a host that has refused its configuration with syncErr, provided

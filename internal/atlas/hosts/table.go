@@ -297,7 +297,7 @@ func (t *table) peers(name string, mesh netip.Prefix, h *history) []metalv1.Peer
 		m.global = m.needsAll || len(m.host.Status.UnknownVMs) > 0 || len(m.host.Status.UnknownLoadBalancers) > 0
 	}
 	m.needsAll = false
-	if h.wasRemoved(name) {
+	if m.staysOut(name, h) {
 		return nil
 	}
 	for _, e := range t.byHost[name] {
@@ -313,7 +313,7 @@ func (t *table) peers(name string, mesh netip.Prefix, h *history) []metalv1.Peer
 		taken[address] = true
 	}
 	for _, other := range slices.Sorted(maps.Keys(t.members)) {
-		if host := t.active(other, h); host != nil {
+		if host := t.active(other, h); host != nil && !m.inherited.lacks[other] {
 			r := &host.Status.Registration
 			endpoint := netip.AddrPortFrom(r.Address, uint16(r.MeshPort)).String()
 			byName[other] = &metalv1.Peer{Node: other, PublicKey: r.MeshPublicKey, Endpoint: endpoint, AllowedPrefixes: t.routesTo(host, m, mesh, taken)}
