@@ -153,3 +153,20 @@ func TestForgedRecordOnlyRaisesQuestions(t *testing.T) {
 		}
 	})
 }
+
+func TestForgedJoinCannotKeepRemovedHostOnAnother(t *testing.T) {
+	runWithEitherKey(t, []string{"h1", "h2", "h3"}, func(_ *testing.T, r *region) {
+		forged, missed := r.Host("h1").LastSync(), r.Host("h3").LastSync()
+		entry := entryOf(r.host("h2"))
+		r.remove("h2")
+		restore := r.backUp()
+		r.stop()
+		must(r.Host("h3").Client().Sync(r.t.Context(), missed)) // as if it had been offline
+		must(r.Host("h1").Client().Sync(r.t.Context(), forged))
+		entry.RegisteredAt = time.Now()
+		r.forge("h1", roster{Hosts: map[string]*atlas.HostEntry{"h2": entry}})
+		restore()
+		r.wantFinding("h2", meta.DifferenceUnknown)
+		r.wantPeers("h3", "h1[]")
+	})
+}

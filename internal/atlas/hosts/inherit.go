@@ -28,6 +28,9 @@ type inheritedPeer struct {
 	publicKey, endpoint string
 	// registeredAt is zero for a peer that the roster does not list.
 	registeredAt time.Time
+	// claimedAt is like registeredAt, but also believes an unverified roster. If neither lists the peer, it is
+	// when the host was read.
+	claimedAt time.Time
 }
 
 // inherit records the configuration that a member has. Unknown VMs or load balancers give it every route in its
@@ -35,9 +38,13 @@ type inheritedPeer struct {
 func (t *table) inherit(from *testimony, hasUnknownVMs bool) {
 	in := inheritance{peers: map[string]inheritedPeer{}, routes: map[netip.Addr]string{}, lacks: map[string]bool{}}
 	for _, p := range from.peers {
-		peer := inheritedPeer{publicKey: p.PublicKey, endpoint: p.Endpoint}
+		peer := inheritedPeer{publicKey: p.PublicKey, endpoint: p.Endpoint, claimedAt: time.Now()}
 		if entry := from.roster.Hosts[p.Node]; entry != nil {
 			peer.registeredAt = entry.RegisteredAt
+			peer.claimedAt = entry.RegisteredAt
+		}
+		if entry := from.unverified.Hosts[p.Node]; entry != nil {
+			peer.claimedAt = entry.RegisteredAt
 		}
 		in.peers[p.Node] = peer
 		for _, prefix := range p.AllowedPrefixes {
@@ -140,8 +147,12 @@ func (t *table) prunePeers(in *inheritance, h *history) {
 	}
 	for name, peer := range in.peers {
 		host := t.active(name, h)
-		undecided := h.isUndecided(name)
-		caughtUp := host != nil && !undecided && !peer.registeredAt.After(host.Status.RegisteredAt)
+		// Any host can raise a question, so only this host's own claim may keep the peer until it is decided.
+		joinedAt := peer.registeredAt
+		if h.isUndecided(name) {
+			joinedAt = peer.claimedAt
+		}
+		caughtUp := host != nil && !joinedAt.After(host.Status.RegisteredAt)
 		if owner := byKey[peer.publicKey]; owner != "" && owner != name { // it has joined under another name
 			caughtUp = true
 			for address, via := range in.routes {
@@ -150,8 +161,7 @@ func (t *table) prunePeers(in *inheritance, h *history) {
 				}
 			}
 		}
-		removed := !undecided && h.removed.covers(name, peer.registeredAt)
-		if caughtUp || removed || h.wasRemoved(name) {
+		if caughtUp || h.wasRemoved(name) || h.removed.covers(name, joinedAt) {
 			delete(in.peers, name)
 		}
 	}
