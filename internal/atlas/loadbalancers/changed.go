@@ -29,6 +29,11 @@ func (in unknownInstance) contradicts(stored *atlas.LoadBalancer) bool {
 	return isPossible && !same
 }
 
+// isExplainedBy reports whether the instance is a version of stored that does not contradict it.
+func (in unknownInstance) isExplainedBy(stored *atlas.LoadBalancer) bool {
+	return in.config.ID == stored.UID && !in.contradicts(stored)
+}
+
 // stored returns the load balancer of which u is another version, or nil.
 func (u unknownBalancer) stored(r store.Reader) (*atlas.LoadBalancer, error) {
 	rec := u.latest().record

@@ -50,6 +50,21 @@ func TestUnverifiedChangeServesUntilItIsResolved(t *testing.T) {
 	}
 }
 
+func TestUnverifiedCopyThatAgreesDoesNotBlockEdits(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.stop()
+		// After the backup, it was edited and the edit was reverted.
+		atlastest.Edit(f.Region, atlas.LoadBalancers, "web", func(lb *atlas.LoadBalancer) { lb.Status.SpecRevision-- })
+		f.key = "other"
+		f.start()
+		f.wantNothingUnknown()
+		atlastest.Edit(f.Region, atlas.LoadBalancers, "web", func(lb *atlas.LoadBalancer) { lb.Spec.Ports[0].Port = 81 })
+		f.wantNothingUnknown()
+		f.want("2 of 2", "h1", "h2", "h3")
+		f.wantPort(81, "h1", "h2", "h3")
+	})
+}
+
 func TestUnverifiedSuccessorKeepsItsAddress(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.stop()

@@ -160,6 +160,10 @@ func (c *Controller) Recover(ctx context.Context, host string, found []metalv1.L
 			return fmt.Errorf("recover load balancer %s: %w", rec.Name, err)
 		}
 	}
+	foreign, err := c.withoutExplained(ctx, foreign)
+	if err != nil {
+		return err
+	}
 	c.mu.Lock()
 	c.foreign[host] = foreign
 	c.mu.Unlock()
@@ -170,6 +174,23 @@ func (c *Controller) Recover(ctx context.Context, host string, found []metalv1.L
 		c.wake(unknownControllerName)
 	}
 	return nil
+}
+
+// withoutExplained drops the instances that the database explains. The next sync replaces them, so they must
+// not count against a later edit.
+func (c *Controller) withoutExplained(ctx context.Context, foreign []unknownInstance) ([]unknownInstance, error) {
+	if len(foreign) == 0 {
+		return nil, nil
+	}
+	var stored []*atlas.LoadBalancer
+	err := c.Store.View(ctx, func(r store.Reader) (err error) {
+		stored, _, err = atlas.LoadBalancers.List(r, store.Query{})
+		return err
+	})
+	if err != nil {
+		return nil, fmt.Errorf("list load balancers: %w", err)
+	}
+	return slices.DeleteFunc(foreign, func(in unknownInstance) bool { return slices.ContainsFunc(stored, in.isExplainedBy) }), nil
 }
 
 func wasDeleted(r store.Reader, uid string) (bool, error) {

@@ -52,7 +52,7 @@ type Controller struct {
 	wake    func(controller string)
 	mu      sync.Mutex
 	reports map[string][]metalv1.LoadBalancerReport
-	// foreign has, by host, the instances that the current key has not signed, as they were last read.
+	// foreign has, by host, the instances that neither the current key nor the database explained when they were last read.
 	foreign map[string][]unknownInstance
 }
 

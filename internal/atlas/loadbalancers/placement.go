@@ -22,7 +22,7 @@ type region struct {
 	undecided map[string]bool
 	// reports has no entry for a host that has not reported since the server started.
 	reports map[string][]metalv1.LoadBalancerReport
-	// foreign has the instances on all hosts that the current key has not signed.
+	// foreign has the foreign instances of all hosts; see [Controller].
 	foreign []unknownInstance
 	// instances counts the instances on each host, and preferred those that are first in their list.
 	instances, preferred map[string]int

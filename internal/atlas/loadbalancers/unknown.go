@@ -35,7 +35,7 @@ func (c *Controller) unknownOn(r store.Reader, host string) (undecided, deleting
 	}
 	for _, in := range foreign {
 		config := in.config
-		adopted := slices.ContainsFunc(stored, func(lb *atlas.LoadBalancer) bool { return lb.UID == config.ID && !in.contradicts(lb) })
+		adopted := slices.ContainsFunc(stored, in.isExplainedBy)
 		running := slices.ContainsFunc(reports, func(report metalv1.LoadBalancerReport) bool { return report.ID == config.ID })
 		deleted, err := wasDeleted(r, config.ID)
 		switch {
