@@ -8,6 +8,7 @@ import (
 	"net/http"
 	"os"
 	"path/filepath"
+	"slices"
 	"strings"
 	"testing"
 	"time"
@@ -65,6 +66,8 @@ func (s sandbox) checkNoLeaks(b *bucket) {
 			files, _ := filepath.Glob(filepath.Join(s.baseDir("*"), "vms/*", pattern))
 			left = append(left, files...)
 		}
+		// The host keeps this one, so that the VM can start again on a full disk.
+		left = slices.DeleteFunc(left, func(path string) bool { return filepath.Base(path) == "launch.json.new" })
 		return left, len(left) == 0
 	})
 	s.freehold("delete vm a")
