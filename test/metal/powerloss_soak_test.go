@@ -125,6 +125,12 @@ func newPoweredMachine(t *testing.T) *poweredMachine {
 	m.run("touch /etc/cloud/cloud-init.disabled") // Under emulation, it would take most of each boot.
 	m.run("sync")                                 // Only what Freehold writes from now on is under test.
 	m.dial()
+	t.Cleanup(func() {
+		if t.Failed() {
+			out, _ := m.try("top -bn1 | head -n 20; freehold status; freehold logs stream edge/worker | tail -n 60")
+			t.Log(out)
+		}
+	})
 	return m
 }
 
@@ -208,7 +214,10 @@ func (m *poweredMachine) deployments() *writer {
 			m.t.Fatalf("the stream has generation %d, but %d was acknowledged", stream.Desired.Generation, generation)
 		}
 		duration := firstDuration + slices.Index(versions, stream.Desired.ConfigVersion)
-		_, err = m.try(fmt.Sprintf(`[ "$(pgrep -au freehold-agent -x sleep | cut -d' ' -f3)" = %d ]`, duration))
+		running, err := m.try(`pgrep -au freehold-agent -x sleep | cut -d' ' -f3`)
+		if err == nil && running != strconv.Itoa(duration) {
+			return fmt.Errorf("the process has the argument %q, want %d; the stream is %s", running, duration, toJSON(stream))
+		}
 		return err
 	}
 	return w
