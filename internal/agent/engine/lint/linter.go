@@ -14,6 +14,7 @@ import (
 	"freehold.dev/freehold/internal/agent/engine/bento"
 	"freehold.dev/freehold/internal/kernel/confine"
 	"freehold.dev/freehold/internal/kernel/ratelimit"
+	"freehold.dev/freehold/internal/kernel/retry"
 )
 
 // Limits bound the cost of linting one config.
@@ -40,8 +41,10 @@ const (
 	slots = 2
 	// cacheSize is the number of valid configs that are not linted again.
 	cacheSize = 1024
-	// probeInterval is how often [Linter.Run] retries after a failure.
-	probeInterval = 2 * time.Second
+	// The pause between the retries of [Linter.Run] doubles from minProbePause to maxProbePause, because a child
+	// that times out on an overloaded machine adds to the load.
+	minProbePause = 2 * time.Second
+	maxProbePause = time.Minute
 )
 
 // Linter lints configs in child processes. It is safe for concurrent use.
@@ -118,18 +121,20 @@ func (l *Linter) Health() (string, error) {
 }
 
 // Run keeps [Linter.Health] current even when nothing calls Lint, until ctx is canceled. It lints an
-// empty config at the start, and again every probeInterval while Health returns an error.
+// empty config at the start, and again with backoff while Health returns an error.
 func (l *Linter) Run(ctx context.Context) error {
-	tick := time.NewTicker(probeInterval)
-	defer tick.Stop()
+	probes := 0
 	for first := true; ; first = false {
 		if _, err := l.Health(); first || err != nil {
 			_, _ = l.lint(ctx, "", hubv1.EngineNode, "{}") // records its own failure
+			probes++
+		} else {
+			probes = 0
 		}
 		select {
 		case <-ctx.Done():
 			return nil
-		case <-tick.C:
+		case <-time.After(retry.Delay(probes, minProbePause, maxProbePause)):
 		}
 	}
 }
