@@ -135,14 +135,15 @@ func (c *Core) handleExit(s *stream, cause *hubv1.Failure) {
 // handleFailure records a failure of config. isTarget means that config is the version of the
 // stream's target, and that the target is not already marked as failed. The first rule that matches
 // applies:
-//   - If an unproved version fails permanently or repeatedly, the last healthy one replaces it.
+//   - If an unproved version fails permanently or repeatedly, the last healthy one replaces it. Timeouts do not count.
 //   - If that fallback fails permanently, the target is tried again.
 //   - If a target that was never reached fails permanently, the applied one stays in effect.
 //   - Any other permanent failure halts the stream until the next command or boot.
 //   - Other failures are retried with backoff.
 func (c *Core) handleFailure(s *stream, cause *hubv1.Failure, config Target, isTarget bool) {
 	r := &s.rec
-	if s.run == nil && r.canFallBack(&config) {
+	nodeIsSlow := cause.Class == hubv1.ClassTimeout // another version would not start any sooner
+	if s.run == nil && !nodeIsSlow && r.canFallBack(&config) {
 		s.exits++
 		if cause.Class.Blocks() || s.exits >= fallbackAfterExits {
 			s.fallBack(config, cause)

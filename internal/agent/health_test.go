@@ -122,6 +122,16 @@ func TestFallbackSurvivesRetriesByTheHub(t *testing.T) {
 	wantAttempt(t, w, "orders", hubv1.AttemptFailed, hubv1.CodeFellBack)
 }
 
+func TestSlowNodeDoesNotAbandonAVersion(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	deploy(t, w, "cfg-1", "ok")
+	deploy(t, w, "cfg-2", "overloaded")
+	w.advance(5 * time.Minute)
+	w.engine["cfg-2"] = "ok"
+	w.advance(5 * time.Minute)
+	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", "")
+}
+
 func TestNoFallback(t *testing.T) {
 	for name, before := range map[string]func(*simulator){
 		"stopped": func(w *simulator) { mustAccept(t, w, command("orders", 2, hubv1.StateStopped, "cfg-1", "")) },

@@ -312,6 +312,10 @@ func (w *simulator) act(i int) {
 			delete(w.runs, e.Token)
 			w.core.Started(ctx, e.Stream, e.Token, noSecret)
 			return
+		case "overloaded":
+			delete(w.runs, e.Token)
+			w.core.Started(ctx, e.Stream, e.Token, failure(hubv1.ClassTimeout, hubv1.CodeStartFailed, "no reply from the supervisor"))
+			return
 		}
 		w.core.Started(ctx, e.Stream, e.Token, nil)
 	case EffectStop:

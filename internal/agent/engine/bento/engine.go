@@ -115,10 +115,12 @@ func (e *Engine) Start(ctx context.Context, s engine.Spec) (engine.Run, error) {
 		Limits: s.Limits, LogPrefix: `{"log":`, Metadata: s.Metadata, Lease: s.Lease, Observer: r.observer(),
 		SingleProcess: e.config.NoCommands || !j.mayRunCommands,
 	})
-	if errors.Is(err, supervise.ErrNoSeccomp) {
+	switch {
+	case errors.Is(err, supervise.ErrNoSeccomp):
 		return nil, engine.Errorf(hubv1.ClassPermanent, hubv1.CodeStartFailed, "%v", err)
-	}
-	if err != nil {
+	case supervise.IsTimeout(err):
+		return nil, engine.Errorf(hubv1.ClassTimeout, hubv1.CodeStartFailed, "%v", err)
+	case err != nil:
 		return nil, engine.Errorf(hubv1.ClassTransient, hubv1.CodeStartFailed, "%v", err)
 	}
 	return r, nil

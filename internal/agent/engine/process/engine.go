@@ -159,6 +159,8 @@ func hint(c Content) string {
 func startFailure(c Content, err error) error {
 	var failed *supervise.StartError
 	switch {
+	case supervise.IsTimeout(err):
+		return engine.Errorf(hubv1.ClassTimeout, hubv1.CodeStartFailed, "%v", err)
 	case errors.Is(err, supervise.ErrShim), !errors.As(err, &failed):
 		return engine.Errorf(hubv1.ClassTransient, hubv1.CodeStartFailed, "%v", err)
 	case errors.Is(err, syscall.EAGAIN), errors.Is(err, syscall.ENOMEM), errors.Is(err, syscall.ENOSPC), errors.Is(err, syscall.EMFILE):

@@ -137,6 +137,20 @@ func TestRestartPolicy(t *testing.T) {
 	}
 }
 
+func TestSlowSupervisorIsATimeout(t *testing.T) {
+	s, err := supervise.New(supervise.Config{Command: []string{"/bin/sh", "-c", "exec sleep 601"}, Dir: t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	ctx, cancel := context.WithTimeout(t.Context(), 0)
+	defer cancel()
+	_, err = process.New(process.Config{Supervisor: s}).Start(ctx, spec(t, "command: /bin/true", &testkit.RunLog{}))
+	var failed *engine.Error
+	if !errors.As(err, &failed) || failed.Failure.Class != hubv1.ClassTimeout {
+		t.Errorf("error = %#v, want a timeout", err)
+	}
+}
+
 func TestStartFailures(t *testing.T) {
 	for _, tt := range []struct {
 		content string

@@ -1,8 +1,10 @@
 package supervise
 
 import (
+	"context"
 	"errors"
 	"log/slog"
+	"os"
 	"syscall"
 	"time"
 
@@ -154,6 +156,11 @@ func (e *StartError) Unwrap() error { return e.Err }
 
 // ErrShim means that the shim itself failed to start.
 var ErrShim = errors.New("process supervisor failed to start")
+
+// IsTimeout reports whether a start has failed because the shim did not respond in time.
+func IsTimeout(err error) bool {
+	return errors.Is(err, context.DeadlineExceeded) || errors.Is(err, os.ErrDeadlineExceeded)
+}
 
 // ErrNoSeccomp means that a program with a lease was refused, because its descendants could outlive the lease.
 var ErrNoSeccomp = errors.New("a replica that runs commands needs a seccomp listener: " +
