@@ -14,10 +14,7 @@ import (
 
 func TestVMsAndBackupsOutliveTheRootKey(t *testing.T) {
 	s := startSandbox(t)
-	s.freehold("wait host/h1 host/h2 --for=ready")
-	s.freehold("create vm a %s --wait", small)
-	s.freehold("create volume data --size 16Mi --vm a --wait")
-	s.guestVolume("PUT", "a", "data")
+	s.createTwoDiskVM()
 	before := s.scramble("a", 64)
 	s.freehold("create vm-backup before --vm a --wait")
 	boot := s.get("a", "/boot-id")
