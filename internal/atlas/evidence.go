@@ -48,8 +48,8 @@ type EvidenceStatus struct {
 	RemovedAt time.Time `json:"removedAt,omitzero"`
 	// Foreign is set if a host has this one as a peer, but this installation did not configure that.
 	Foreign *ForeignPeer `json:"foreign,omitempty"`
-	// Hearsay is set if only a record that cannot be verified contradicts the stored host.
-	Hearsay *Hearsay `json:"hearsay,omitempty"`
+	// Unverified is set if only a record that cannot be verified contradicts the stored host.
+	Unverified *UnverifiedChange `json:"unverified,omitempty"`
 	// Generation is that of the stored host when the evidence was found.
 	Generation int64 `json:"generation,omitempty"`
 
@@ -70,9 +70,9 @@ type ForeignPeer struct {
 	RegisteredAt time.Time `json:"registeredAt,omitzero"`
 }
 
-// Hearsay is what a record that the current root key has not signed says about a stored host. An intruder may
+// UnverifiedChange is what a record that the current root key has not signed says about a stored host. An intruder may
 // have written it, so it only makes the server wait for the operator. It is never signed or sent to another host.
-type Hearsay struct {
+type UnverifiedChange struct {
 	Reporter string `json:"reporter"`
 	// Either Entry or RemovedAt is set. The fields mean the same as in [EvidenceStatus].
 	Entry      *HostEntry `json:"entry,omitempty"`
@@ -83,7 +83,7 @@ type Hearsay struct {
 // Open reports whether the evidence is yet to be resolved. Resolved evidence is kept until the host has
 // reported its VMs.
 func (e *EvidenceStatus) Open() bool {
-	return e.Entry != nil || e.Announced != nil || e.Foreign != nil || e.Hearsay != nil || !e.RemovedAt.IsZero()
+	return e.Entry != nil || e.Announced != nil || e.Foreign != nil || e.Unverified != nil || !e.RemovedAt.IsZero()
 }
 
 // HostEvidence is the stored kind of [Evidence]. [ByAddress] indexes it like [Hosts].

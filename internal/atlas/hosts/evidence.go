@@ -245,7 +245,7 @@ func (t *testimony) news(r store.Reader) (changed []*dossier, record removals, _
 			d.addForeign(peer)
 		}
 		if d.host != nil {
-			d.addHearsay(t.hearsayAbout(d.host))
+			d.addUnverified(t.unverifiedChangeOf(d.host))
 		}
 		if d.changed() {
 			changed = append(changed, d)

@@ -128,7 +128,7 @@ func (d *dossier) advance(tx store.Tx, p probe) error {
 			e.Listed = true
 		}
 	}
-	finding, differs, subject := d.question(p.err)
+	finding, differs, subject := d.findingToResolve(p.err)
 	if !differs {
 		return d.enforce(tx)
 	}
@@ -163,8 +163,8 @@ func (d *dossier) dropObsolete(tx store.Tx) error {
 	if d.host == nil || e.RemovedAt.Before(d.host.Status.RegisteredAt) {
 		e.RemovedAt = time.Time{}
 	}
-	if e.Hearsay != nil && !d.isOpenQuestion(e.Hearsay) {
-		e.Hearsay = nil
+	if e.Unverified != nil && !d.isPending(e.Unverified) {
+		e.Unverified = nil
 	}
 	successor := d.host
 	if e.Foreign != nil && successor == nil {

@@ -279,10 +279,10 @@ func (x *session) send(ctx context.Context, client *metal.Client) (*metalv1.Host
 	return report, err
 }
 
-// nextRecord returns the record for the host to keep. An unverified one stays until all hearsay is resolved:
+// nextRecord returns the record for the host to keep. An unverified one stays until all its changes are resolved:
 // a signed roster cannot carry that, so it would be lost if the same backup were restored again.
 func (x *session) nextRecord(h *history) (string, error) {
-	if x.unverifiedRecord != "" && h.hasHearsay() {
+	if x.unverifiedRecord != "" && h.hasUnverifiedChanges() {
 		return x.unverifiedRecord, nil
 	}
 	x.unverifiedRecord = ""

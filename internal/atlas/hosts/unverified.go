@@ -14,8 +14,8 @@ import (
 )
 
 const (
-	// maxHearsayBytes limits what a host can make the server store about each other host.
-	maxHearsayBytes = 16 << 10
+	// maxUnverifiedChangeBytes limits what a host can make the server store about each other host.
+	maxUnverifiedChangeBytes = 16 << 10
 	// maxUnverifiedHosts limits the names that a host can make the server look up.
 	maxUnverifiedHosts = 10_000
 )
@@ -40,21 +40,21 @@ func decodeUnverifiedRoster(record string, now time.Time) roster {
 	return r
 }
 
-// hearsayAbout returns what the unverified roster says about a stored host, or nil.
-func (t *testimony) hearsayAbout(host *atlas.Host) *atlas.Hearsay {
-	said := &atlas.Hearsay{Reporter: t.host, Generation: host.Generation}
+// unverifiedChangeOf returns what the unverified roster says about a stored host, or nil.
+func (t *testimony) unverifiedChangeOf(host *atlas.Host) *atlas.UnverifiedChange {
+	change := &atlas.UnverifiedChange{Reporter: t.host, Generation: host.Generation}
 	listed := t.unverified.Hosts[host.Name]
 	if at := t.unverified.Removed[host.Name]; removalIsLatest(&atlas.EvidenceStatus{Entry: listed, RemovedAt: at}) {
-		said.RemovedAt = at
-		return said
+		change.RemovedAt = at
+		return change
 	}
 	if listed == nil {
 		return nil
 	}
-	said.Entry = new(*listed)
-	said.Entry.Labels = nil
+	change.Entry = new(*listed)
+	change.Entry.Labels = nil
 	// Only a host's own entry has its registration. The reporter's peer shows the part that the mesh depends on.
-	r := &said.Entry.Registration
+	r := &change.Entry.Registration
 	if !r.Address.IsValid() {
 		*r = host.Status.Registration
 	}
@@ -66,51 +66,51 @@ func (t *testimony) hearsayAbout(host *atlas.Host) *atlas.Hearsay {
 			r.MeshPort = int(endpoint.Port())
 		}
 	}
-	if data, err := json.Marshal(said); err != nil || len(data) > maxHearsayBytes {
+	if data, err := json.Marshal(change); err != nil || len(data) > maxUnverifiedChangeBytes {
 		return nil
 	}
-	return said
+	return change
 }
 
-// addHearsay adds said, which may be nil, to the evidence of a stored host if it contradicts the database.
-func (d *dossier) addHearsay(said *atlas.Hearsay) {
-	if said == nil {
+// addUnverified adds change, which may be nil, to the evidence of a stored host if it contradicts the database.
+func (d *dossier) addUnverified(change *atlas.UnverifiedChange) {
+	if change == nil {
 		return
 	}
-	if said.Entry != nil {
-		d.addPlacement(said.Entry)
+	if change.Entry != nil {
+		d.addPlacement(change.Entry)
 	}
-	if !d.isOpenQuestion(said) {
+	if !d.isPending(change) {
 		return
 	}
 	e := &d.evidence
-	if _, differs := d.assuming(said).finding(nil); !differs {
+	if _, differs := d.assuming(change).finding(nil); !differs {
 		return
 	}
-	if e.Hearsay != nil && !d.outranks(said, e.Hearsay) {
+	if e.Unverified != nil && !d.outranks(change, e.Unverified) {
 		return
 	}
-	e.Hearsay = said
-	if said.Entry != nil && !sameMachine(said.Entry, entryOf(d.host)) {
+	e.Unverified = change
+	if change.Entry != nil && !sameMachine(change.Entry, entryOf(d.host)) {
 		e.Detached = true
 	}
 }
 
-// isOpenQuestion reports whether said is later than the stored host, and no signed record overrides it.
-func (d *dossier) isOpenQuestion(said *atlas.Hearsay) bool {
+// isPending reports whether change is later than the stored host, and no signed record overrides it.
+func (d *dossier) isPending(change *atlas.UnverifiedChange) bool {
 	hasSigned := d.evidence.Entry != nil || !d.evidence.RemovedAt.IsZero()
 	switch {
 	case d.host == nil || hasSigned:
 		return false
-	case said.Entry == nil:
-		return !said.RemovedAt.Before(d.host.Status.RegisteredAt)
+	case change.Entry == nil:
+		return !change.RemovedAt.Before(d.host.Status.RegisteredAt)
 	}
-	return d.isNews(said.Entry)
+	return d.isNews(change.Entry)
 }
 
 // outranks reports whether a replaces b. A removal outranks a join, and a join outranks a change of settings,
 // whatever their times. Otherwise a removed host could hide its removal behind a harmless change.
-func (d *dossier) outranks(a, b *atlas.Hearsay) bool {
+func (d *dossier) outranks(a, b *atlas.UnverifiedChange) bool {
 	if a.Entry == nil || b.Entry == nil {
 		return b.Entry != nil
 	}
@@ -120,28 +120,28 @@ func (d *dossier) outranks(a, b *atlas.Hearsay) bool {
 	return a.Entry.Compare(b.Entry) > 0
 }
 
-// assuming returns a copy of d in which said counts as signed. It must not be saved until it is resolved.
-func (d *dossier) assuming(said *atlas.Hearsay) *dossier {
+// assuming returns a copy of d in which change counts as signed. It must not be saved until it is resolved.
+func (d *dossier) assuming(change *atlas.UnverifiedChange) *dossier {
 	assumed := *d
-	assumed.evidence.Entry = said.Entry
-	assumed.evidence.RemovedAt = said.RemovedAt
-	assumed.evidence.Generation = said.Generation
+	assumed.evidence.Entry = change.Entry
+	assumed.evidence.RemovedAt = change.RemovedAt
+	assumed.evidence.Generation = change.Generation
 	return &assumed
 }
 
-// question returns the finding for the operator, whether it differs from the database at all, and the
+// findingToResolve returns the finding for the operator, whether it differs from the database at all, and the
 // dossier to which its resolution applies. probeErr is as for [dossier.finding].
-func (d *dossier) question(probeErr error) (f meta.Finding, differs bool, subject *dossier) {
-	said, announced := d.evidence.Hearsay, d.evidence.Announced
-	// A certificate proves its join, so hearsay can only add to that.
-	isRelevant := said != nil && (announced == nil || sameMachine(announced, cmp.Or(said.Entry, &atlas.HostEntry{})))
+func (d *dossier) findingToResolve(probeErr error) (f meta.Finding, differs bool, subject *dossier) {
+	change, announced := d.evidence.Unverified, d.evidence.Announced
+	// A certificate proves its join, so an unverified change can only add to that.
+	isRelevant := change != nil && (announced == nil || sameMachine(announced, cmp.Or(change.Entry, &atlas.HostEntry{})))
 	if !isRelevant {
 		f, differs = d.finding(probeErr)
 		return f, differs, d
 	}
-	subject = d.assuming(said)
+	subject = d.assuming(change)
 	f, differs = subject.finding(probeErr)
-	f.Message = fmt.Sprintf("host %s has a record that cannot be verified and may be forged, according to which %s", said.Reporter, f.Message)
+	f.Message = fmt.Sprintf("host %s has a record that cannot be verified and may be forged, according to which %s", change.Reporter, f.Message)
 	if subject.rejoined() {
 		f.Accept.Refusal = `an unverified record cannot admit a machine to the mesh; give the host the settings that it should have, ` +
 			`and run "metald join --force" on it with a new token; if its fingerprint differs, first delete it with force`
@@ -149,31 +149,31 @@ func (d *dossier) question(probeErr error) (f meta.Finding, differs bool, subjec
 	return f, differs, subject
 }
 
-// hearsay returns what only an unverified record says about the named host, or nil.
-func (h *history) hearsay(name string) *atlas.Hearsay {
+// unverifiedChange returns what only an unverified record says about the named host, or nil.
+func (h *history) unverifiedChange(name string) *atlas.UnverifiedChange {
 	if e := h.evidence[name]; e != nil {
-		return e.Hearsay
+		return e.Unverified
 	}
 	return nil
 }
 
 // mayBeRemoved reports whether an unverified record says that the named host was removed.
 func (h *history) mayBeRemoved(name string) bool {
-	said := h.hearsay(name)
-	return said != nil && said.Entry == nil
+	change := h.unverifiedChange(name)
+	return change != nil && change.Entry == nil
 }
 
 // isUndecided reports whether the operator has yet to decide on what an unverified record or a peer says
 // about the named host.
 func (h *history) isUndecided(name string) bool {
 	e := h.evidence[name]
-	return e != nil && (e.Hearsay != nil || e.Foreign != nil)
+	return e != nil && (e.Unverified != nil || e.Foreign != nil)
 }
 
-// hasHearsay reports whether there is hearsay about any host.
-func (h *history) hasHearsay() bool {
+// hasUnverifiedChanges reports whether any host has an unverified change.
+func (h *history) hasUnverifiedChanges() bool {
 	for _, e := range h.evidence {
-		if e.Hearsay != nil {
+		if e.Unverified != nil {
 			return true
 		}
 	}
