@@ -144,7 +144,10 @@ func (c *Core) handleFailure(s *stream, cause *hubv1.Failure, config Target, isT
 	r := &s.rec
 	nodeIsSlow := cause.Class == hubv1.ClassTimeout // another version would not start any sooner
 	if s.run == nil && !nodeIsSlow && r.canFallBack(&config) {
-		s.exits++
+		// A run that a later command has superseded says nothing about the version of that command.
+		if want := r.desired(); want != nil && want.sameVersion(&config) {
+			s.exits++
+		}
 		if cause.Class.Blocks() || s.exits >= fallbackAfterExits {
 			s.fallBack(config, cause)
 			return

@@ -132,6 +132,29 @@ func TestSlowNodeDoesNotAbandonAVersion(t *testing.T) {
 	want(t, w, "orders", hubv1.StateRunning, 2, "cfg-2", "")
 }
 
+func TestExitOfSupersededVersionDoesNotCount(t *testing.T) {
+	w := newSimulator(t, openTestStore(t))
+	deploy(t, w, "cfg-1", "ok")
+	deploy(t, w, "cfg-2", "idle")
+	mustAccept(t, w, command("orders", 3, hubv1.StateRunning, "cfg-3", ""))
+	w.engine["cfg-2"] = "fails"
+	for _, run := range w.runs {
+		w.progress(run)
+	}
+
+	w.engine["cfg-3"] = "idle"
+	for range fallbackAfterExits - 1 {
+		w.advance(5 * time.Second)
+		w.engine["cfg-3"] = "fails"
+		for _, run := range w.runs {
+			w.progress(run)
+		}
+		w.engine["cfg-3"] = "idle"
+	}
+	w.advance(time.Minute)
+	want(t, w, "orders", hubv1.StateRunning, 3, "cfg-3", "")
+}
+
 func TestNoFallback(t *testing.T) {
 	for name, before := range map[string]func(*simulator){
 		"stopped": func(w *simulator) { mustAccept(t, w, command("orders", 2, hubv1.StateStopped, "cfg-1", "")) },
