@@ -16,6 +16,8 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
+	"freehold.dev/freehold/internal/agent/engine/bento"
+	"freehold.dev/freehold/internal/agent/engine/supervise"
 	"freehold.dev/freehold/internal/testkit"
 	"freehold.dev/freehold/internal/testkit/apitest"
 	"freehold.dev/freehold/internal/testkit/wait"
@@ -159,6 +161,21 @@ output:
 	n.ended(r)
 	if f := r.Err(); f == nil || f.Class != hubv1.ClassTransient || f.Code != "crashed" {
 		t.Errorf("failure = %+v", f)
+	}
+}
+
+func TestSlowSupervisorIsATimeout(t *testing.T) {
+	silent, err := supervise.New(supervise.Config{Command: []string{"/bin/sh", "-c", "exec sleep 601"}, Dir: t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	n := newNode(t, func(c *bento.Config) { c.Supervisor = silent })
+	ctx, cancel := context.WithTimeout(t.Context(), 0)
+	defer cancel()
+	_, err = n.engine.Start(ctx, n.spec("input: {generate: {mapping: 'root = {}'}}\noutput: {drop: {}}"))
+	var failed *engine.Error
+	if !errors.As(err, &failed) || failed.Failure.Class != hubv1.ClassTimeout || failed.Failure.Code != hubv1.CodeStartFailed {
+		t.Errorf("error = %#v, want a start that timed out", err)
 	}
 }
 

@@ -20,6 +20,7 @@ import (
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/bubble"
 	"freehold.dev/freehold/internal/testkit/proctest"
 	"freehold.dev/freehold/internal/testkit/wait"
 )
@@ -234,4 +235,21 @@ func TestHealthRecoversWithoutRequests(t *testing.T) {
 		t.Fatal(err)
 	}
 	wait.NoError(t, "the linter recovers", func() error { _, err := l.Health(); return err })
+}
+
+func TestProbesOfAFailingLinterBackOff(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		probes := filepath.Join(t.TempDir(), "probes")
+		c := config("")
+		c.Command = []string{"/bin/sh", "-c", "echo >>" + probes + "; exit 2"}
+		ctx, cancel := context.WithTimeout(t.Context(), 3*time.Minute)
+		defer cancel()
+		if err := New(c).Run(ctx); err != nil {
+			t.Fatal(err)
+		}
+		// The probes start after 0, 2, 6, 14, 30, 62 and 122 seconds.
+		if lines, err := os.ReadFile(probes); err != nil || len(lines) != 7 {
+			t.Errorf("there were %d probes (%v), want 7", len(lines), err)
+		}
+	})
 }
