@@ -143,14 +143,15 @@ func objectFinding(item *summary.Item, kind *resource.Info) notify.Finding {
 // backendStartTime is how long a tenant may take to start what a new load balancer of its own forwards to.
 const backendStartTime = 15 * time.Minute
 
-// awaitsFirstBackend reports whether item is a load balancer that lacks a healthy VM, and that a tenant has just
-// created. That of the API exists before Talos is installed, and that of a Service often before its pods run.
+// awaitsFirstBackend reports whether item is a load balancer that has never had a healthy VM, and that a tenant
+// has just created. That of the API exists before Talos is installed, and that of a Service often before its pods run.
 func awaitsFirstBackend(item *summary.Item) bool {
 	lb, ok := item.Object.(atlasv1.LoadBalancer)
 	if !ok || item.Reason != atlasv1.ReasonNoHealthyBackend {
 		return false
 	}
-	return item.Labels[cloudv1.LabelTenant] != "" && time.Since(lb.Metadata.CreatedAt) < backendStartTime
+	hasServed := item.Since.After(lb.Metadata.CreatedAt)
+	return !hasServed && item.Labels[cloudv1.LabelTenant] != "" && time.Since(lb.Metadata.CreatedAt) < backendStartTime
 }
 
 // dependencies returns the [notify.Finding.Needs] and Serves of an object. They follow the console's topology, in which hosts

@@ -13,17 +13,22 @@ import (
 func TestNewLoadBalancerOfATenantMayLackBackends(t *testing.T) {
 	for _, test := range []struct {
 		name, tenant, reason string
-		age                  time.Duration
+		age, servedFor       time.Duration
 		want                 meta.Health
 	}{
-		{"new", "prod", atlasv1.ReasonNoHealthyBackend, 2 * time.Minute, meta.HealthProgressing},
-		{"old", "prod", atlasv1.ReasonNoHealthyBackend, backendStartTime, meta.HealthWarning},
-		{"without a tenant", "", atlasv1.ReasonNoHealthyBackend, 0, meta.HealthWarning},
-		{"another problem", "prod", atlasv1.ReasonAddressInUse, 0, meta.HealthWarning},
+		{"new", "prod", atlasv1.ReasonNoHealthyBackend, 2 * time.Minute, 0, meta.HealthProgressing},
+		{"new, but has served", "prod", atlasv1.ReasonNoHealthyBackend, 2 * time.Minute, time.Minute, meta.HealthWarning},
+		{"old", "prod", atlasv1.ReasonNoHealthyBackend, backendStartTime, 0, meta.HealthWarning},
+		{"without a tenant", "", atlasv1.ReasonNoHealthyBackend, 0, 0, meta.HealthWarning},
+		{"another problem", "prod", atlasv1.ReasonAddressInUse, 0, 0, meta.HealthWarning},
 	} {
+		createdAt := time.Now().Add(-test.age)
 		item := &summary.Item{
-			Summary: meta.Summary{Health: meta.HealthWarning, Reason: test.reason, Labels: map[string]string{cloudv1.LabelTenant: test.tenant}},
-			Object:  atlasv1.LoadBalancer{Metadata: meta.Metadata{CreatedAt: time.Now().Add(-test.age)}},
+			Summary: meta.Summary{
+				Health: meta.HealthWarning, Reason: test.reason, Since: createdAt.Add(test.servedFor),
+				Labels: map[string]string{cloudv1.LabelTenant: test.tenant},
+			},
+			Object: atlasv1.LoadBalancer{Metadata: meta.Metadata{CreatedAt: createdAt}},
 		}
 		if got := objectFinding(item, nil).Health; got != test.want {
 			t.Errorf("%s: the health is %s, want %s", test.name, got, test.want)

@@ -206,6 +206,10 @@ func (r *region) plan(lb *atlas.LoadBalancer, backends []atlasv1.LoadBalancerBac
 	next := *lb
 	s, old := &next.Status, lb.Status
 	s.Conditions = slices.Clone(old.Conditions)
+	if meta.FindCondition(s.Conditions, meta.ConditionReady) == nil {
+		// Notifications rely on this time to tell a load balancer that has never served from one that has stopped.
+		meta.SetCondition(&s.Conditions, meta.Condition{Type: meta.ConditionReady, Status: meta.ConditionFalse}, lb.CreatedAt)
+	}
 	s.ObservedGeneration = lb.Generation
 	if lb.Deleting() {
 		awaited := r.awaitedRemovals(lb)

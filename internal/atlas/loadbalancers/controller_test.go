@@ -150,6 +150,23 @@ func TestOwnedLoadBalancerTriesItsAddressBeforeItHasVMs(t *testing.T) {
 	})
 }
 
+func TestLoadBalancerThatNeverServedIsUnreadySinceItsCreation(t *testing.T) {
+	run(t, func(t *testing.T, f *fixture) {
+		f.stop()
+		if err := f.create("empty", `{"selector": "app=none"}`); err != nil {
+			t.Fatal(err)
+		}
+		settle()
+		f.start()
+		settle()
+		lb := atlastest.Get(f.Region, atlas.LoadBalancers, "empty")
+		ready := atlas.ReadyCondition(lb.Status.Readiness)
+		if ready.Reason != atlasv1.ReasonNoHealthyBackend || !ready.LastTransitionTime.Equal(lb.CreatedAt) {
+			t.Errorf("the condition is %+v, want no healthy backend since %s", ready, lb.CreatedAt)
+		}
+	})
+}
+
 func TestBackendsFollowTheVMs(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.wantRoute("h2", f.address("b"))
