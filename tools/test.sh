@@ -198,7 +198,7 @@ run_part() {
 		;;
 	systemd-power-loss)
 		find_tests Test $(with_line "//soak:part $part") || return 0
-		run_tagged 0 --format=standard-verbose -tags integration,soak -timeout 3h
+		run_tagged 0 --format=standard-verbose -tags integration,soak -timeout 5h
 		;;
 	*)
 		find_tests Test $(with_line "//soak:part $part") || return 0

@@ -56,9 +56,16 @@ func TestPowerLoss(t *testing.T) {
 			m.until(fmt.Sprintf("cut %d: all %d acknowledged %s are there", cut, len(w.acknowledged), w.name), w.check)
 		}
 	}
-	m.run(`freehold wait host/box vm/web stream/edge/inbox stream/edge/worker --timeout 2m
-		freehold status
-		! journalctl -o cat -u freehold -u freehold-agent -u metald | grep -E '^panic|Main process exited'`)
+	m.run(`! journalctl -o cat -u freehold -u freehold-agent -u metald | grep -E '^panic|Main process exited'`)
+	m.run("freehold wait host/box vm/web stream/edge/inbox stream/edge/worker --timeout 2m")
+	// The linter's first probes time out while the emulated guest boots, and the next may be a minute away.
+	m.until("the server is healthy", func() error {
+		status, err := m.api.Status(t.Context())
+		if err == nil && status.Status != "ok" {
+			return errors.New(toJSON(status))
+		}
+		return err
+	})
 }
 
 // writer makes numbered writes of one kind.
