@@ -40,10 +40,8 @@ func TestTenantOnVMs(t *testing.T) {
 
 	l.step("create", func(*testing.T) {
 		l.until("freehold wait host/h1 host/h2 --for=ready")
-		// The guests' clocks run even slower than build.sh makes them. An upgraded API server starts while
-		// both guests are busy, and exits if its post-start hooks take more than a minute.
 		l.run(`cd %q && freehold create image talos --file nocloud/disk.raw --kernel vmlinuz --initrd nocloud/initrd \
-			--cmdline "$(sed 's/tsc_early_khz=[0-9]*/tsc_early_khz=8000000/' nocloud/cmdline)" --wait`, l.images)
+			--cmdline "$(cat nocloud/cmdline)" --wait`, l.images)
 		l.writeTenantOnVMs("vms.yaml")
 		l.run("freehold cordon host h2 && freehold apply -f vms.yaml")
 		l.untilReady()

@@ -18,12 +18,13 @@ modules=(virtio_net virtio_blk virtio_scsi sd_mod loop squashfs overlay xfs vfat
 	configfs br_netfilter nf_tables dm_crypt button)
 # Talos requires pti=on and slab_nomerge, and the kubelet oops=panic. The rest speeds up emulation,
 # above all highres=off: it keeps each Go process from waking up every 20 microseconds.
-# tsc_early_khz overstates the processor's frequency, so the guest's clock runs slow: 2.5 times on a
-# 2 GHz host. Otherwise periodic work takes all of a slow host's time, and every probe times out.
+# tsc_early_khz overstates the processor's frequency, so the guest's clock runs slow: 4 times on a
+# 2.5 GHz host. Otherwise periodic work takes all of a slow host's time, every probe times out,
+# and an API server exits because its post-start hooks take more than a minute.
 cmdline="talos.platform=metal console=ttyS0 printk.devkmsg=on slab_nomerge pti=on nopti oops=panic
 	selinux=0 apparmor=0 audit=0 talos.auditd.disabled=1 talos.dashboard.disabled=1 init_on_alloc=0
 	highres=off nohz=off psi=0 preempt=none norandmaps hardened_usercopy=off randomize_kstack_offset=off lsm=yama
-	mitigations=off cryptomgr.notests no_timer_check tsc=reliable tsc_early_khz=5000000 nosoftlockup
+	mitigations=off cryptomgr.notests no_timer_check tsc=reliable tsc_early_khz=10000000 nosoftlockup
 	sysctl.kernel.kexec_load_disabled=1"
 
 debian=$packages/debian-$(sha256sum <<<"$debian_packages" | cut -c 1-8)
