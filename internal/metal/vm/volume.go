@@ -44,7 +44,6 @@ type Volume struct {
 type VolumeTransfer struct {
 	Progress    metalv1.VolumeProgress `json:"progress,omitzero"`
 	ResumeToken string                 `json:"resume_token,omitempty"`
-	Error       *metalv1.Fault         `json:"error,omitempty"`
 }
 
 // VolumeRecord is a stored volume.

@@ -35,6 +35,19 @@ const checkInterval, recheckInterval = 10 * time.Minute, 20 * time.Second
 // errCanceled means that a volume was deleted, or its copy was canceled, during a transfer.
 var errCanceled = errors.New("the transfer was canceled")
 
+// failure is the outcome of a failed attempt to transfer a volume.
+type failure struct {
+	fault   *metalv1.Fault
+	retryAt time.Time
+}
+
+// lastFailure returns the zero failure if the volume's transfer has not failed since it last made progress.
+func (m *Manager) lastFailure(id string) failure {
+	value, _ := m.failures.Load(id)
+	last, _ := value.(failure)
+	return last
+}
+
 // Controller returns the registration for the reconcile manager. Its keys are volume IDs.
 func (m *Manager) Controller() reconcile.Controller {
 	return reconcile.Controller{
@@ -56,10 +69,10 @@ func (m *Manager) Reconcile(ctx context.Context, id string) (reconcile.Result, e
 	case r.Spec.State != metalv1.VolumeReceiving && r.Spec.State != metalv1.VolumeCopying:
 		return m.checkShared(ctx, r), nil
 	}
-	// Recording a failure queues the volume again, which must not cut the delay short.
-	sinceUpdate := time.Since(r.UpdatedAt)
-	if r.Status.Error != nil && sinceUpdate >= 0 && sinceUpdate < retryInterval {
-		return reconcile.Result{After: retryInterval - sinceUpdate}, nil
+	// The progress of a failed attempt queues the volume again, which must not cut the delay short.
+	delay := time.Until(m.lastFailure(id).retryAt)
+	if delay > 0 {
+		return reconcile.Result{After: delay}, nil
 	}
 	transfer := m.receive
 	if r.Spec.State == metalv1.VolumeCopying {
@@ -69,8 +82,8 @@ func (m *Manager) Reconcile(ctx context.Context, id string) (reconcile.Result, e
 	if cause == nil || errors.Is(cause, errCanceled) {
 		return reconcile.Result{}, nil
 	}
-	err = m.updateTransfer(ctx, r, func(r *vm.VolumeRecord) { r.Status.Error = new(migration.FaultOf(cause)) })
-	return reconcile.Result{}, reconcile.RetryAfter(retryInterval, errors.Join(fmt.Errorf("transfer volume: %w", cause), err))
+	m.failures.Store(id, failure{fault: new(migration.FaultOf(cause)), retryAt: time.Now().Add(retryInterval)})
+	return reconcile.Result{}, reconcile.RetryAfter(retryInterval, fmt.Errorf("transfer volume: %w", cause))
 }
 
 // checkShared records whether the pool of a detached shared volume has lost it. A VM reports that for its own volumes.
@@ -93,6 +106,7 @@ func (m *Manager) remove(ctx context.Context, r *vm.VolumeRecord) error {
 	id := r.Name
 	m.Sender.Cancel(transferID(id))
 	m.damage.Delete(id)
+	m.failures.Delete(id)
 	hasMoved := r.Spec.Destination != ""
 	if hasMoved && r.Spec.StoragePool != "" {
 		if err := m.Shared.Release(ctx, sharedDisk(r, r.Spec.StoragePool)); err != nil {
@@ -110,15 +124,20 @@ func (m *Manager) remove(ctx context.Context, r *vm.VolumeRecord) error {
 	})
 }
 
-// updateTransfer applies f to a volume, or returns errCanceled if its transfer is no longer the one in began.
+// updateTransfer applies f to a volume and forgets its last failure. It returns errCanceled if the volume's transfer
+// is no longer the one in began.
 func (m *Manager) updateTransfer(ctx context.Context, began *vm.VolumeRecord, f func(*vm.VolumeRecord)) error {
-	return m.update(ctx, began.Name, func(_ store.Tx, r *vm.VolumeRecord) error {
+	err := m.update(ctx, began.Name, func(_ store.Tx, r *vm.VolumeRecord) error {
 		if r.Spec.State != began.Spec.State || r.Spec.TargetStoragePool != began.Spec.TargetStoragePool {
 			return errCanceled
 		}
 		f(r)
 		return nil
 	})
+	if err == nil {
+		m.failures.Delete(began.Name)
+	}
+	return err
 }
 
 // receive copies the rest of a volume from its source.

@@ -50,6 +50,9 @@ type Manager struct {
 	mu sync.Mutex
 	// damage maps the IDs of the detached shared volumes that their pools lack to a *metalv1.Fault.
 	damage sync.Map
+	// failures maps the IDs of the volumes whose transfer has failed to a failure. They are not stored,
+	// because the disk whose lack of space stops a transfer usually holds the store too.
+	failures sync.Map
 }
 
 // New reserves space for the existing volumes, and removes what interrupted requests have left.
@@ -172,7 +175,7 @@ func (m *Manager) view(v store.Reader, r *vm.VolumeRecord) (metalv1.Volume, erro
 	switch out.State {
 	case metalv1.VolumeReceiving, metalv1.VolumeCopying:
 		out.Progress = &r.Status.Progress
-		out.Error = r.Status.Error
+		out.Error = m.lastFailure(r.Name).fault
 	case metalv1.VolumeReady, metalv1.VolumeExported, metalv1.VolumeReceived:
 		if r.Spec.StoragePool != "" {
 			fault, _ := m.damage.Load(r.Name)

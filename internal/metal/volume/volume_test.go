@@ -9,8 +9,11 @@ import (
 	"path/filepath"
 	"strings"
 	"testing"
+	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
+	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/kernel/store/storetest"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/migration"
 	"freehold.dev/freehold/internal/metal/migration/transfer"
@@ -19,6 +22,7 @@ import (
 	"freehold.dev/freehold/internal/metal/vm"
 	"freehold.dev/freehold/internal/metal/volume"
 	"freehold.dev/freehold/internal/testkit"
+	"freehold.dev/freehold/internal/testkit/bubble"
 )
 
 // host has 1000 MiB of storage. It receives volumes by reading the files of source.
@@ -189,4 +193,30 @@ func TestDeleteDuringTheCopy(t *testing.T) {
 	b.duringCopy = func() { b.check(b.Delete(t.Context(), "x", "m1")) }
 	b.want(nil)(b.Reconcile(t.Context(), "x"))
 	b.wantEmpty()
+}
+
+func TestFailureIsReportedWhileTheStoreIsFull(t *testing.T) {
+	bubble.Test(t, func(t *testing.T) {
+		_, b := startMove(t)
+		ctx := t.Context()
+		faulty := &storetest.FaultyStore{Store: b.Store, Full: true}
+		b.Store = faulty
+		b.want(store.ErrFull)(b.Reconcile(ctx, "x"))
+		v, err := b.Get(ctx, "x")
+		if err != nil || v.Error == nil || v.Error.Code != metalv1.CodeInsufficientCapacity {
+			t.Fatalf("got %+v and %v, want the fault %s", v, err, metalv1.CodeInsufficientCapacity)
+		}
+
+		faulty.Full = false
+		result, err := b.Reconcile(ctx, "x")
+		if err != nil || result.After == 0 {
+			t.Fatalf("got %+v and %v, want a delay before the next attempt", result, err)
+		}
+		<-time.After(result.After)
+		b.want(nil)(b.Reconcile(ctx, "x"))
+		v, err = b.Get(ctx, "x")
+		if err != nil || v.State != metalv1.VolumeReceived || v.Error != nil {
+			t.Fatalf("got %+v and %v, want a received volume", v, err)
+		}
+	})
 }
