@@ -274,7 +274,7 @@ func TestSecureBootRefusesUnsignedLoader(t *testing.T) {
 		log, _ := os.ReadFile(r.path("serial.log"))
 		return string(log), bytes.Contains(log, []byte("Access Denied"))
 	})
-	r.expectError("nothing to boot")
+	r.a.until(migratingVM, "reports nothing to boot", func(v *metalv1.VM) bool { return strings.Contains(v.Observed.BootFailure, "nothing to boot") })
 }
 
 func TestSecureBootOfSignedChain(t *testing.T) {

@@ -21,7 +21,7 @@ import (
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
-func TestDiskBoot(t *testing.T) {
+func TestBootFromDiskWithEachFirmware(t *testing.T) {
 	t.Parallel()
 	for _, uefi := range []bool{true, false} {
 		t.Run(fmt.Sprintf("uefi=%v", uefi), func(t *testing.T) {
