@@ -11,6 +11,8 @@ updates:
     directory: /internal/web
     schedule: { interval: monthly }
     commit-message: { prefix: web }
+    ignore:
+      - { dependency-name: typescript, update-types: ["version-update:semver-major"] }
     groups:
       console: { update-types: [minor, patch] }
   - package-ecosystem: github-actions

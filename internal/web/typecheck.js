@@ -58,6 +58,8 @@ function copySources() {
 
 fs.writeFileSync("types/api.d.ts", await apiTypes());
 copySources();
-const tsc = spawnSync(path.resolve("node_modules/.bin/tsc"), ["--checkJs"], { cwd: workDir, stdio: "inherit" });
+// Both versions of TypeScript provide a tsc, so node_modules/.bin/tsc could be either.
+const tscPath = path.resolve("node_modules/@typescript/native/bin/tsc");
+const tsc = spawnSync(tscPath, ["--checkJs"], { cwd: workDir, stdio: "inherit" });
 if (tsc.error) throw tsc.error;
 process.exitCode = tsc.status ?? 1;

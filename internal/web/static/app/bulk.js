@@ -4,7 +4,7 @@ import { labelsField, objectActions } from "./actions.js";
 import { api, fieldError } from "./api.js";
 import { Consequences } from "./consequences.js";
 import { perform } from "./form.js";
-import { capitalize, groupBy, parseLabels, splitList } from "./format.js";
+import { capitalize, parseLabels, splitList } from "./format.js";
 import { countOf, kinds, loadObject, objectPath } from "./kinds.js";
 import { route } from "./router.js";
 import { toast } from "./store.js";
@@ -136,7 +136,7 @@ function confirmation(view, label, plans) {
   /** @type {(plan: Plan) => Partial<UI.Form>} */
   const formOf = ({ action }) => (action && "submit" in action ? action : {});
   // Objects with the same description share an entry, so that a long selection stays readable.
-  const groups = groupBy(ready, (plan) => [formOf(plan).danger ?? formOf(plan).intro].flat().join(""));
+  const groups = Map.groupBy(ready, (plan) => [formOf(plan).danger ?? formOf(plan).intro].flat().join(""));
   /** @param {[string, Plan[]]} group */
   const entry = ([text, members]) =>
     html`<li>

@@ -38,7 +38,7 @@ const legend = (format) => (plot, hovered, seriesIndex, index) => {
  * @param {object} props
  * @param {string} props.title
  * @param {number[]} props.times
- * @param {[name: string, color: keyof colors, values: (number | null)[]][]} props.series A null is a gap.
+ * @param {[name: string, color: keyof typeof colors, values: (number | null)[]][]} props.series A null is a gap.
  * @param {(value: number) => string} props.format
  * @param {boolean} [props.binary]
  */

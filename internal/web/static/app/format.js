@@ -102,24 +102,6 @@ export const sum = (items, value) => items.reduce((total, item) => total + (valu
 export const total = (counts = {}) => sum(Object.values(counts), Number);
 
 /**
- * Like Map.groupBy, which Node.js 20 lacks.
- * @template T
- * @template Key
- * @param {T[]} items
- * @param {(item: T) => Key} keyOf
- * @returns {Map<Key, T[]>}
- */
-export function groupBy(items, keyOf) {
-  const groups = new Map();
-  for (const item of items) {
-    const key = keyOf(item);
-    if (!groups.has(key)) groups.set(key, []);
-    groups.get(key).push(item);
-  }
-  return groups;
-}
-
-/**
  * Splits a text at commas and spaces.
  * @param {string} text
  */

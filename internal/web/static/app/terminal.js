@@ -17,7 +17,7 @@ document.createElement = createElement;
  */
 function createElement(tag, options) {
   const element = Document.prototype.createElement.call(document, tag, options);
-  if (tag === "style") element.nonce = document.documentElement.dataset.nonce;
+  if (tag === "style") element.nonce = document.documentElement.dataset.nonce ?? "";
   if (tag === "span") element.setAttribute = setAttribute;
   return element;
 }
@@ -84,7 +84,7 @@ export function Terminal({ vm }) {
 
       const socket = openConsole(vm, mode);
       socket.binaryType = "arraybuffer";
-      /** @param {string | Uint8Array} data */
+      /** @param {string | Uint8Array<ArrayBuffer>} data */
       const write = (data) => {
         if (socket.readyState === WebSocket.OPEN) socket.send(data);
       };

@@ -1,5 +1,5 @@
 // Derives the topology, and the impact of losing a host, from summaries.
-import { count, groupBy } from "./format.js";
+import { count } from "./format.js";
 import { labels } from "./kinds.js";
 
 /**
@@ -17,10 +17,10 @@ import { labels } from "./kinds.js";
  * @returns {Group[]}
  */
 export function buildTopology(summaries) {
-  const all = Object.fromEntries(groupBy(summaries, (s) => s.kind));
+  const all = Object.groupBy(summaries, (s) => s.kind);
   const { Host = [], VirtualMachine = [], Machine = [], Tenant = [], Node = [], Stream = [] } = all;
   const tenants = new Map(Tenant.map((s) => [s.name, s]));
-  const streams = groupBy(Stream, (s) => s.parent);
+  const streams = Map.groupBy(Stream, (s) => s.parent);
   /** @param {API.Summary} summary */
   const member = (summary) => ({
     summary,
@@ -29,7 +29,7 @@ export function buildTopology(summaries) {
   });
   const enrolled = new Set(VirtualMachine.map((s) => s.node));
   const hostNames = new Set(Host.map((s) => s.name));
-  const vms = groupBy(VirtualMachine, (s) => (s.host && hostNames.has(s.host) ? s.host : ""));
+  const vms = Map.groupBy(VirtualMachine, (s) => (s.host && hostNames.has(s.host) ? s.host : ""));
   return [
     ...Host.map((host) => ({ title: host.name, host, members: vms.get(host.name) ?? [] })),
     { title: "No host", members: vms.get("") ?? [] },

@@ -1,5 +1,4 @@
 import { html, useState } from "../../lib/core.js";
-import { groupBy } from "../format.js";
 import { Filters } from "../list.js";
 import { useTask } from "../live.js";
 import { useParams } from "../router.js";
@@ -58,7 +57,7 @@ function Reference({ document: { paths, components } }) {
       Object.entries(methods).map(([method, operation]) => ({ ...operation, path, method: method.toUpperCase() })),
     )
     .filter(matches);
-  const byTag = groupBy(operations, ({ tags }) => tags?.[0] ?? "Other");
+  const byTag = Map.groupBy(operations, ({ tags }) => tags?.[0] ?? "Other");
   const groups = [...byTag].sort(([a], [b]) => a.localeCompare(b));
   /** @param {Endpoint} operation */
   const heading = ({ method, path, summary }) =>
