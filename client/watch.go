@@ -7,7 +7,7 @@ import (
 	"fmt"
 	"iter"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"k8s.io/apimachinery/pkg/labels"
 
 	"freehold.dev/freehold/api/meta"

@@ -184,7 +184,7 @@ guest() {
 	key=$(cd "$root" && {
 		find tools/guest/build tools/guest/init internal/kernel/atomicfile internal/testkit/workload/records -type f -name '*.go' ! -name '*_test.go' | LC_ALL=C sort | xargs sha256sum
 		go env GOVERSION
-		grep -E 'backoff/v5|go-diskfs|renameio|netlink |yaml/v4|x/sys' go.mod
+		grep -E 'backoff/v7|go-diskfs|renameio|netlink |yaml/v4|x/sys' go.mod
 	} | sha256sum | cut -c 1-16)
 	dir=$cache/guest-$key
 	[ -e "$dir/SHA256SUMS" ] || lock "$dir"
@@ -287,7 +287,7 @@ taloslab() {
 node_modules() {
 	cd "$root/internal/web"
 	if ! cmp -s package-lock.json node_modules/.installed; then
-		command -v npm >/dev/null || { echo "tools/need.sh: install Node.js 20 or later, with npm" >&2; exit 1; }
+		command -v npm >/dev/null || { echo "tools/need.sh: install Node.js 26 or later, with npm" >&2; exit 1; }
 		npm ci --no-audit --no-fund >&2
 		cp package-lock.json node_modules/.installed
 	fi

@@ -3,8 +3,7 @@ package cloud
 import (
 	"fmt"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 )
@@ -12,7 +11,7 @@ import (
 // NewRotation returns a pending rotation of t that keeps what earlier ones have recorded about its secrets.
 func NewRotation(t *Tenant, scope cloudv1.RotationRequest, by string, now time.Time) *cloudv1.Rotation {
 	r := &cloudv1.Rotation{
-		ID: uuid.NewString(), RotationRequest: scope, Phase: cloudv1.RotationPending,
+		ID: uuid.New().String(), RotationRequest: scope, Phase: cloudv1.RotationPending,
 		RequestedBy: by, RequestedAt: now.UTC().Truncate(time.Second),
 	}
 	if last := t.Status.Rotation; last != nil {

@@ -2,8 +2,8 @@ package cloud
 
 import (
 	"fmt"
+	"uuid"
 
-	"github.com/google/uuid"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"

@@ -32,7 +32,7 @@ func auditTrail(t *testing.T, admin *client.Client, f client.AuditFilter, n int)
 			if e.Address == "" || e.CorrelationID == "" {
 				t.Errorf("%+v has no address or correlation ID", e)
 			}
-			out = append(out, strings.TrimSpace(fmt.Sprintf("%s %s %s %s %s", e.Principal, e.Action, e.Resource, first(e.Code, e.Outcome), e.Detail)))
+			out = append(out, strings.TrimSpace(fmt.Sprintf("%s %s %s %s %s", e.Principal, e.Action, e.Resource, first(e.Code, e.Outcome), string(e.Detail))))
 		}
 		return out, len(out) >= n
 	})

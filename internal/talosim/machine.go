@@ -8,8 +8,8 @@ import (
 	"sync"
 	"sync/atomic"
 	"syscall"
+	"uuid"
 
-	"github.com/google/uuid"
 	configdoc "github.com/siderolabs/talos/pkg/machinery/config/config"
 	"github.com/siderolabs/talos/pkg/machinery/config/machine"
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
@@ -224,7 +224,7 @@ type command struct {
 	staged             bool
 }
 
-func newActorID() string { return uuid.NewString() }
+func newActorID() string { return uuid.New().String() }
 
 // submit queues a command. It fails if one is already queued.
 func (s *session) submit(c command) error {

@@ -6,11 +6,11 @@ import (
 	"reflect"
 	"sync"
 	"time"
+	"uuid"
 
 	"github.com/cosi-project/runtime/pkg/resource"
 	"github.com/cosi-project/runtime/pkg/state"
 	cosiserver "github.com/cosi-project/runtime/pkg/state/protobuf/server"
-	"github.com/google/uuid"
 	machineapi "github.com/siderolabs/talos/pkg/machinery/api/machine"
 	"github.com/siderolabs/talos/pkg/machinery/config"
 	"github.com/siderolabs/talos/pkg/machinery/resources/runtime"
@@ -83,7 +83,7 @@ type session struct {
 
 func newSession(m *Machine) *session {
 	s := &session{
-		m: m, bootTime: m.now(), startTime: time.Now(), bootID: uuid.NewString(), commands: make(chan command, 1),
+		m: m, bootTime: m.now(), startTime: time.Now(), bootID: uuid.New().String(), commands: make(chan command, 1),
 		events: &ring[event]{limit: maxEvents}, logs: &serviceLogs{rings: map[string]*ring[string]{}},
 		stage: runtime.MachineStageBooting,
 	}

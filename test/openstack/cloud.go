@@ -13,8 +13,7 @@ import (
 	"strings"
 	"sync"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -52,7 +51,7 @@ func New() (*Cloud, error) {
 	}
 	c := &Cloud{sim: sim, ids: map[string]string{}, ports: map[string]*port{}, servers: map[string]*server{}}
 	for _, name := range []string{Network, Image, Flavor, LargeFlavor, SecurityGroup} {
-		c.ids[name] = uuid.NewString()
+		c.ids[name] = uuid.New().String()
 	}
 	mux := http.NewServeMux()
 	c.keystone(mux)
@@ -183,7 +182,7 @@ func (c *Cloud) keystone(mux *http.ServeMux) {
 				"id": kind, "interface": "public", "region": "RegionOne", "region_id": "RegionOne", "url": c.server.URL + path,
 			}}})
 		}
-		w.Header().Set("X-Subject-Token", uuid.NewString())
+		w.Header().Set("X-Subject-Token", uuid.New().String())
 		writeJSON(w, http.StatusCreated, map[string]any{"token": map[string]any{
 			"expires_at": time.Now().Add(time.Hour).UTC().Format("2006-01-02T15:04:05.000000Z"), "issued_at": time.Now().UTC().Format("2006-01-02T15:04:05.000000Z"),
 			"catalog": catalog, "methods": []string{"password"}, "roles": []any{map[string]any{"id": "member", "name": "member"}},

@@ -3,8 +3,7 @@ package openstack
 import (
 	"net/http"
 	"net/netip"
-
-	"github.com/google/uuid"
+	"uuid"
 )
 
 type port struct {
@@ -65,7 +64,7 @@ func (c *Cloud) neutron(mux *http.ServeMux) {
 			http.Error(w, err.Error(), http.StatusConflict)
 			return
 		}
-		p.ID = uuid.NewString()
+		p.ID = uuid.New().String()
 		p.Status = "DOWN"
 		p.ProjectID = "tenants"
 		p.AdminStateUp = true

@@ -4,8 +4,7 @@ import (
 	"encoding/base64"
 	"net/http"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -135,7 +134,7 @@ func (c *Cloud) createServer(w http.ResponseWriter, r *http.Request) {
 		badRequest("Port " + p.ID + " is still in use.")
 	default:
 		s := &server{
-			ID: uuid.NewString(), Name: in.Server.Name, Status: "ACTIVE", Metadata: in.Server.Metadata,
+			ID: uuid.New().String(), Name: in.Server.Name, Status: "ACTIVE", Metadata: in.Server.Metadata,
 			image: in.Server.ImageRef, flavor: in.Server.FlavorRef, userData: string(data), port: p, created: time.Now().UTC(),
 		}
 		if c.failures > 0 {

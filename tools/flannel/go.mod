@@ -1,6 +1,6 @@
 module freehold.dev/freehold/tools/flannel
 
-go 1.26.6
+go 1.27.0
 
 tool github.com/flannel-io/flannel
 

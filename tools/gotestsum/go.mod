@@ -1,6 +1,6 @@
 module freehold.dev/freehold/tools/gotestsum
 
-go 1.26.6
+go 1.27.0
 
 tool gotest.tools/gotestsum
 

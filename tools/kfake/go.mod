@@ -1,10 +1,10 @@
 module freehold.dev/freehold/tools/kfake
 
-go 1.26.6
+go 1.27.0
 
 require (
 	github.com/twmb/franz-go/pkg/kfake v0.0.0-20260918054303-01f206a7e32c
-	github.com/twmb/franz-go/pkg/kmsg v1.15.1
+	github.com/twmb/franz-go/pkg/kmsg v1.15.3
 )
 
 require (

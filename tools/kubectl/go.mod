@@ -1,6 +1,6 @@
 module freehold.dev/freehold/tools/kubectl
 
-go 1.26.6
+go 1.27.0
 
 require (
 	k8s.io/component-base v0.35.4

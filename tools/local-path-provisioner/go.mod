@@ -1,6 +1,6 @@
 module freehold.dev/freehold/tools/local-path-provisioner
 
-go 1.26.6
+go 1.27.0
 
 tool github.com/rancher/local-path-provisioner
 

@@ -1,6 +1,6 @@
 module freehold.dev/freehold/tools/metallb
 
-go 1.26.6
+go 1.27.0
 
 tool (
 	go.universe.tf/metallb/controller

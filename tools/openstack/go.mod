@@ -1,7 +1,7 @@
 // The OpenStack provider for OpenTofu. A separate module keeps its dependencies out of Freehold.
 module freehold.dev/freehold/tools/openstack
 
-go 1.26
+go 1.27.0
 
 tool github.com/terraform-provider-openstack/terraform-provider-openstack/v3
 

@@ -1,6 +1,6 @@
 module freehold.dev/freehold/tools/tofu
 
-go 1.26.6
+go 1.27.0
 
 godebug (
 	tlsmlkem=0

@@ -9,9 +9,9 @@ import (
 	"reflect"
 	"slices"
 	"time"
+	"uuid"
 
 	"github.com/danielgtaylor/huma/v2"
-	"github.com/google/uuid"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -208,7 +208,7 @@ func (d *discoveryRun) findOrRegister(tx store.Tx, at cloudv1.MachineAddress, o 
 	}
 	// Name the machine after its hardware UUID, unless that is invalid or another machine has the
 	// name.
-	name := uuid.NewString()
+	name := uuid.New().String()
 	if parsed, err := uuid.Parse(id.UUID); err == nil {
 		switch m, err := cloud.Machines.Get(tx, parsed.String()); {
 		case errors.Is(err, store.ErrNotFound):

@@ -7,8 +7,7 @@ import (
 	"slices"
 	"strings"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -66,7 +65,7 @@ func (s *service) restartMachine(ctx context.Context, in *TenantMachinePath) (*r
 		if m.Spec.Restart.EndsBoot(m.Status.BootID) {
 			return nil
 		}
-		m.Spec.Restart = cloud.NewRestart(m, uuid.NewString(), time.Now())
+		m.Spec.Restart = cloud.NewRestart(m, uuid.New().String(), time.Now())
 		if err := cloud.Machines.Update(tx, m); err != nil {
 			return err
 		}

@@ -5,8 +5,8 @@ import (
 	"context"
 	"errors"
 	"strings"
+	"uuid"
 
-	"github.com/google/uuid"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -64,7 +64,7 @@ func Machines(rules cloud.Rules, planner Planner) *resource.Definition[cloudv1.M
 			},
 			OperationIDs: strings.NewReplacer("create-machine", "register-machine"),
 		},
-		GenerateName: func(*machineChange) (string, error) { return uuid.NewString(), nil },
+		GenerateName: func(*machineChange) (string, error) { return uuid.New().String(), nil },
 		Summarize:    summarizeMachine,
 		Default:      defaultMachine,
 		Validate:     validateMachine,

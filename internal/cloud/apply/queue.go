@@ -5,8 +5,7 @@ import (
 	"errors"
 	"slices"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
@@ -154,4 +153,4 @@ func (s *Service) IsActive(uid string) bool {
 }
 
 // newID returns a run ID. IDs sort by creation time.
-func newID() string { return uuid.Must(uuid.NewV7()).String() }
+func newID() string { return uuid.NewV7().String() }

@@ -10,8 +10,7 @@ import (
 	"sync/atomic"
 	"testing"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/api/meta"
@@ -123,7 +122,7 @@ func (r *env) register(n int) []netip.Addr {
 	r.update(func(tx store.Tx) error {
 		for _, a := range addrs {
 			m := &cloud.Machine{Spec: cloudv1.MachineSpec{ManagementAddress: a.String()}}
-			m.Name = uuid.NewString()
+			m.Name = uuid.New().String()
 			parsed, _ := cloudv1.ParseMachineAddress(a.String())
 			if err := tx.Claim(cloud.ClaimMachineAddress, parsed.String(), m.Name); err != nil {
 				return err

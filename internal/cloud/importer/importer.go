@@ -10,8 +10,8 @@ import (
 	"errors"
 	"slices"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 

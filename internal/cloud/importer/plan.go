@@ -8,8 +8,8 @@ import (
 	"slices"
 	"strconv"
 	"strings"
+	"uuid"
 
-	"github.com/google/uuid"
 	"github.com/siderolabs/talos/pkg/machinery/config"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -238,7 +238,7 @@ func (p *Plan) addRole(role cloudv1.Role, nodes []*node) error {
 func newMachine(n *node) *Machine {
 	// Setting machine.type from the role replaces the legacy type "init".
 	m := &Machine{Machine: &cloud.Machine{}, node: n, wanted: n.tree.with("machine.type", string(n.Role))}
-	m.Name = uuid.NewString()
+	m.Name = uuid.New().String()
 	m.Spec.ManagementAddress = n.address.String()
 	m.Finalizers = []string{cloudv1.FinalizerTeardown}
 	n.updateStatus(&m.Status)

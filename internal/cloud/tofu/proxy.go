@@ -19,7 +19,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/rest"

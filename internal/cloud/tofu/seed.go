@@ -9,8 +9,7 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-
-	"github.com/google/uuid"
+	"uuid"
 )
 
 const (
@@ -45,7 +44,7 @@ func (d derivation) cipher(passphrase string) (cipher.AEAD, error) {
 // NewState returns the first state of a new lineage, encrypted as [Encryption] specifies. resources
 // is the list of that name in the state file format, version 4.
 func NewState(resources json.RawMessage, passphrase string) ([]byte, error) {
-	e := Envelope{Serial: 1, Lineage: uuid.NewString()}
+	e := Envelope{Serial: 1, Lineage: uuid.New().String()}
 	plain, err := json.Marshal(map[string]any{"version": 4, "serial": e.Serial, "lineage": e.Lineage, "outputs": map[string]any{}, "resources": resources})
 	if err != nil {
 		return nil, fmt.Errorf("encode state: %w", err)

@@ -5,9 +5,7 @@ import (
 	"bytes"
 	"context"
 	"crypto/tls"
-	"fmt"
 	"net"
-	"net/http"
 	"os"
 	"time"
 
@@ -17,30 +15,24 @@ import (
 // frameHeaderSize is in bytes; see RFC 9113, section 4.1.
 const frameHeaderSize = 9
 
-// configureTLS enables HTTPS on a server from [NewServer], and HTTP/2 through a [pacedConn].
-//
-//nolint:staticcheck // http2.Server is deprecated, but net/http serves HTTP/2 only on an unwrapped *tls.Conn.
-func configureTLS(server *http.Server, config *tls.Config) error {
-	h2 := new(http2.Server)
-	server.TLSConfig = config.Clone()
-	if err := http2.ConfigureServer(server, h2); err != nil {
-		return fmt.Errorf("configure HTTP/2: %w", err)
+// tlsListener accepts HTTPS connections for a server from [NewServer]. Each is a [pacedConn].
+type tlsListener struct {
+	net.Listener
+	config *tls.Config
+}
+
+func newTLSListener(l net.Listener, config *tls.Config) net.Listener {
+	config = config.Clone()
+	config.NextProtos = []string{http2.NextProtoTLS, "http/1.1"}
+	return tlsListener{Listener: l, config: config}
+}
+
+func (l tlsListener) Accept() (net.Conn, error) {
+	socket, err := l.Listener.Accept()
+	if err != nil {
+		return nil, err // The server retries if it is a temporary net.Error.
 	}
-	serve := func(_ *http.Server, c *tls.Conn, h http.Handler) {
-		// This is how net/http passes on the connection's context.
-		ctx := h.(interface{ BaseContext() context.Context }).BaseContext()
-		paced := &pacedConn{
-			Conn:      c,
-			state:     ctx.Value(connectionKey).(*connection),
-			reader:    bufio.NewReaderSize(c, frameHeaderSize),
-			remaining: len(http2.ClientPreface),
-		}
-		defer paced.state.close() // ends a wait in Read
-		h2.ServeConn(paced, &http2.ServeConnOpts{Context: ctx, Handler: h, BaseConfig: server})
-	}
-	// ConfigureServer does not create the map with every version of Go.
-	server.TLSNextProto = map[string]func(*http.Server, *tls.Conn, http.Handler){http2.NextProtoTLS: serve}
-	return nil
+	return &pacedConn{Conn: tls.Server(socket, l.config)}, nil
 }
 
 // pacedConn keeps an anonymous HTTP/2 client from opening streams faster than the limiter sees them.
@@ -49,13 +41,36 @@ func configureTLS(server *http.Server, config *tls.Config) error {
 // charge for those only once the handler runs, which is late under load, and never for a malformed request.
 type pacedConn struct {
 	*tls.Conn
-	state  *connection
+	// state is set by the limiter before the server uses the connection.
+	state *connection
+	// reader is nil unless the client has chosen HTTP/2.
 	reader *bufio.Reader
 	// remaining is the number of bytes before the next frame.
 	remaining int
 }
 
+// HandshakeContext is called by the server before it reads.
+func (c *pacedConn) HandshakeContext(ctx context.Context) error {
+	if err := c.Conn.HandshakeContext(ctx); err != nil {
+		return err // The server recognizes plain HTTP by the error's type.
+	}
+	if c.ConnectionState().NegotiatedProtocol == http2.NextProtoTLS {
+		c.reader = bufio.NewReaderSize(c.Conn, frameHeaderSize)
+		c.remaining = len(http2.ClientPreface)
+	}
+	return nil
+}
+
+// Close also ends a wait in Read.
+func (c *pacedConn) Close() error {
+	defer c.state.close()
+	return c.Conn.Close()
+}
+
 func (c *pacedConn) Read(p []byte) (int, error) {
+	if c.reader == nil {
+		return c.Conn.Read(p)
+	}
 	if c.remaining == 0 {
 		if err := c.awaitFrame(); err != nil {
 			return 0, err

@@ -2,7 +2,6 @@ package rest
 
 import (
 	"context"
-	"crypto/tls"
 	"errors"
 	"io"
 	"net"
@@ -85,11 +84,12 @@ func (c *connection) anonymous() bool { return c.claim.Caller() == waitingForCli
 
 // connContext implements http.Server.ConnContext.
 func (l *limiter) connContext(ctx context.Context, c net.Conn) context.Context {
-	socket := c
-	if secure, ok := c.(*tls.Conn); ok {
-		socket = secure.NetConn() // closing the TLS connection would wait to send an alert
-	}
 	conn := &connection{closed: make(chan struct{}), uncharged: make(chan struct{}, maxUnchargedStreams)}
+	socket := c
+	if paced, ok := c.(*pacedConn); ok {
+		paced.state = conn
+		socket = paced.NetConn() // closing the TLS connection would wait to send an alert
+	}
 	conn.close = sync.OnceFunc(func() {
 		close(conn.closed)
 		_ = socket.Close()
@@ -103,9 +103,6 @@ func (l *limiter) connContext(ctx context.Context, c net.Conn) context.Context {
 
 // connState implements http.Server.ConnState.
 func (l *limiter) connState(c net.Conn, state http.ConnState) {
-	if paced, ok := c.(*pacedConn); ok {
-		c = paced.Conn
-	}
 	value, ok := l.open.Load(c)
 	if !ok {
 		return

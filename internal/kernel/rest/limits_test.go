@@ -94,15 +94,13 @@ func startLimited(t *testing.T, http2 bool) *limited {
 		t.Fatal(err)
 	}
 	if http2 {
-		if err := configureTLS(server, selfSignedConfig(t)); err != nil {
-			t.Fatal(err)
-		}
-		s.url, l = "https://"+limitedAddress, tls.NewListener(l, server.TLSConfig)
+		s.url, l = "https://"+limitedAddress, newTLSListener(l, selfSignedConfig(t))
 	}
 	go server.Serve(l)
 	t.Cleanup(func() {
 		server.Close()
 		transport.CloseIdleConnections()
+		elapse(time.Second) // net/http lingers before it closes a connection with an unread body
 	})
 	return s
 }

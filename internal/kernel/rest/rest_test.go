@@ -373,7 +373,8 @@ func TestDryRunIsNeverExecuted(t *testing.T) {
 		{"/supported?dryRun=true", 204, false},
 		{"/supported?dryRun=false", 204, true},
 		{"/supported?dryRun=", 400, false},
-		{"/supported?dryRun&force=true", 400, false},
+		{"/supported?dryRun&force=true", 204, false},
+		{"/supported?force=true&dryRun", 204, false},
 		{"/supported?dryRun=false&dryRun=true", 400, false},
 	} {
 		executed = false

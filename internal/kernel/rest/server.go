@@ -94,19 +94,11 @@ func Serve(ctx context.Context, l net.Listener, h http.Handler, s ServeOptions) 
 	base := context.WithValue(context.Background(), drainKey, drain)
 	server := NewServer(h, s)
 	if s.TLS != nil {
-		if err := configureTLS(server, s.TLS); err != nil {
-			return errors.Join(err, l.Close())
-		}
+		l = newTLSListener(l, s.TLS)
 	}
 	server.BaseContext = func(net.Listener) context.Context { return base }
 	failed := make(chan error, 1)
-	go func() {
-		if s.TLS != nil {
-			failed <- server.ServeTLS(l, "", "")
-		} else {
-			failed <- server.Serve(l)
-		}
-	}()
+	go func() { failed <- server.Serve(l) }()
 	select {
 	case err := <-failed:
 		return fmt.Errorf("serve HTTP on %s: %w", l.Addr(), err)

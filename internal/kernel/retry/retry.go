@@ -4,7 +4,7 @@ package retry
 import (
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 )
 
 // NewBackOff returns a backoff that doubles from initial to maxDelay and never stops. It has no

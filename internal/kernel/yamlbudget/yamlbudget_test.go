@@ -31,7 +31,7 @@ func TestExpensiveInputIsRejectedCheaply(t *testing.T) {
 		"recursive alias":          "&a [*a]",
 		"recursive merge":          "&a {<<: *a}",
 		"later document":           "a: b\n---\n[&a " + long + strings.Repeat(", *a", 20) + "]",
-		"aliases across documents": "&a " + long + strings.Repeat("\n--- *a", 20),
+		"many documents":           strings.Repeat("--- [&a "+long+", *a]\n", 10),
 		"empty documents":          strings.Repeat("---\n", 250_000),
 		"tiny values":              "[" + strings.Repeat("0,", 500_000) + "]",
 		"tiny block values":        strings.Repeat("-\n", 500_000),

@@ -7,8 +7,7 @@ import (
 	"maps"
 	"slices"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/image"
@@ -72,7 +71,7 @@ func (hv hypervisor) PinHardware(_ context.Context, m vm.Machine, firmware metal
 		delete(h.late, m.ID)
 		hw := m.Hardware
 		if hw.Firmware == (vm.Firmware{}) {
-			hw.UUID = cmp.Or(hw.UUID, uuid.NewString())
+			hw.UUID = cmp.Or(hw.UUID, uuid.New().String())
 			hw.Firmware.Type = cmp.Or(firmware, metalv1.FirmwareBIOS)
 		}
 		hw.MachineType = h.MachineType

@@ -11,7 +11,7 @@ import (
 	"slices"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/retry"
@@ -260,7 +260,7 @@ func (s *Store) withRetry(ctx context.Context, f func() error) error {
 		}
 		return struct{}{}, err
 	}, backoff.WithBackOff(retry.NewBackOff(s.Backoff, time.Minute)), backoff.WithMaxTries(maxRequestAttempts), backoff.WithMaxElapsedTime(0))
-	return err
+	return backoff.LastError(err)
 }
 
 // asFault converts an S3 error to a failure that is reported to the client.

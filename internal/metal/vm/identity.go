@@ -3,8 +3,8 @@ package vm
 import (
 	"cmp"
 	"regexp"
+	"uuid"
 
-	"github.com/google/uuid"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
 	metalv1 "freehold.dev/freehold/api/metal"

@@ -36,7 +36,7 @@ func TestRequests(t *testing.T) {
 		"http://HOST/hook?key=a%2Fb":                             `POST /hook?key=a%2Fb  {"message":"the body","title":"the title"}`,
 		"generic://HOST/hook?disabletls=yes":                     "POST /hook  the title\n\nthe body",
 		"ntfy://HOST/topic?scheme=http":                          "POST /topic the title the body",
-		"gotify://HOST/Aaa.bbb.ccc.ddd?disabletls=yes":           `"title": "the title"`,
+		"gotify://HOST/Aaa.bbb.ccc.ddd?disabletls=yes":           `"title":"the title"`,
 		"mattermost://HOST/token?disabletls=yes":                 `POST /hooks/token  {"text":"the title\n\nthe body"`,
 		"http://HOST/hook?messagekey=text&titlekey=subject&$a=b": `{"a":"b","subject":"the title","text":"the body"}`,
 	} {
@@ -92,6 +92,24 @@ func TestNoServiceFollowsARedirect(t *testing.T) {
 		got := fmt.Sprint(Send(t.Context(), strings.Replace(url, "HOST", host, 1), sample))
 		if !strings.Contains(got, "redirect (302)") || strings.Contains(got, "hunter2") {
 			t.Errorf("%s: got %q, want a refusal and no secret", url, got)
+		}
+	}
+}
+
+func TestCertificatesAreVerifiedUnlessTheURLSaysOtherwise(t *testing.T) {
+	server := httptest.NewTLSServer(http.HandlerFunc(func(w http.ResponseWriter, _ *http.Request) { fmt.Fprint(w, "{}") }))
+	defer server.Close()
+	for url, delivered := range map[string]bool{
+		"https://HOST/hook":                                    false,
+		"https://HOST/hook?skiptlsverify=no":                   false,
+		"https://HOST/hook?skiptlsverify=yes":                  true,
+		"ntfy://HOST/topic":                                    false,
+		"ntfy://HOST/topic?disabletlsverification=yes":         true,
+		"gotify://HOST/Aaa.bbb.ccc.ddd?insecureskipverify=yes": true,
+	} {
+		err := Send(t.Context(), strings.Replace(url, "HOST", server.Listener.Addr().String(), 1), sample)
+		if (err == nil) != delivered {
+			t.Errorf("%s: got %v, want delivered = %t", url, err, delivered)
 		}
 	}
 }

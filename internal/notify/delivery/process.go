@@ -6,7 +6,6 @@ import (
 	"encoding/json"
 	"errors"
 	"fmt"
-	"net/http"
 	"os"
 	"os/exec"
 	"time"
@@ -26,8 +25,8 @@ type request struct {
 	Message Message
 }
 
-// Send is a [Func] that uses a child process. The library cannot be canceled and sets few deadlines, so
-// in the server, each attempt at a service that hangs would hold a connection and a goroutine forever.
+// Send is a [Func] that uses a child process. Killing it ends an attempt at a service that hangs,
+// whatever the library is doing, so that no connection or goroutine remains in the server.
 func Send(ctx context.Context, url string, m Message) error {
 	ctx, cancel := context.WithTimeout(ctx, Timeout)
 	defer cancel()
@@ -55,7 +54,6 @@ func Send(ctx context.Context, url string, m Message) error {
 // Main delivers the message on standard input, prints any error, and returns the exit code.
 func Main() int {
 	time.AfterFunc(2*Timeout, func() { os.Exit(1) }) // in case the server has been killed
-	http.DefaultTransport = newTransport(nil)        // most services offer no other way to set it
 	var r request
 	err := json.NewDecoder(os.Stdin).Decode(&r)
 	if err == nil {

@@ -37,8 +37,14 @@ type Message struct {
 	Body  string `json:"body"`
 }
 
+// service is a service whose HTTP requests can be restricted by a [transport].
+type service interface {
+	types.Service
+	types.HTTPClientSetter
+}
+
 // newService returns the service of a scheme, or nil. titled reports whether it shows a separate title.
-func newService(scheme string) (s types.Service, titled bool) {
+func newService(scheme string) (s service, titled bool) {
 	switch scheme {
 	case "smtp":
 		return &smtp.Service{}, true
@@ -118,7 +124,7 @@ func parse(rawURL string) (*url.URL, error) {
 }
 
 // open returns the configured service of u.
-func open(u *url.URL, rawURL string) (s types.Service, titled bool, err error) {
+func open(u *url.URL, rawURL string) (s service, titled bool, err error) {
 	s, titled = newService(u.Scheme)
 	if u.Scheme == "http" || u.Scheme == "https" {
 		u = webhook(*u)
@@ -141,7 +147,7 @@ func webhook(u url.URL) *url.URL {
 	return &u
 }
 
-// send delivers m. It cannot be canceled, and may never return.
+// send delivers m. It has no deadline of its own.
 func send(rawURL string, m Message) error {
 	u, err := parse(rawURL)
 	if err != nil {
@@ -151,7 +157,7 @@ func send(rawURL string, m Message) error {
 	if err != nil {
 		return err
 	}
-	replaceTransport(s)
+	s.SetHTTPClient(newClient(u))
 	params := types.Params{}
 	if titled {
 		params.SetTitle(m.Title)

@@ -4,21 +4,17 @@ import (
 	"crypto/tls"
 	"fmt"
 	"net/http"
+	"net/url"
+	"slices"
+	"strings"
 
-	"github.com/nicholas-fedor/shoutrrr/pkg/services/push/ntfy"
-	"github.com/nicholas-fedor/shoutrrr/pkg/types"
+	"github.com/nicholas-fedor/shoutrrr/pkg/format"
 
 	"freehold.dev/freehold/internal/kernel/download"
 )
 
 // transport connects only to the addresses that downloads may use, and honors the same proxy.
 type transport struct{ next http.RoundTripper }
-
-func newTransport(config *tls.Config) transport {
-	next := download.NewTransport(0)
-	next.TLSClientConfig = config
-	return transport{next}
-}
 
 // RoundTrip implements [http.RoundTripper]. It refuses every redirect. Most would turn the request into
 // a GET, whose success, for example at a login page, would be mistaken for a delivery.
@@ -34,16 +30,18 @@ func (t transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response, nil
 }
 
-// replaceTransport gives a [transport] to a service that does not use the default one.
-func replaceTransport(s types.Service) {
-	switch s := s.(type) {
-	case *ntfy.Service:
-		config := &tls.Config{InsecureSkipVerify: s.Config.DisableTLSVerification} //nolint:gosec // only if the URL asks for it
-		s.SetHTTPClient(&http.Client{Transport: newTransport(config)})
-	case interface{ GetHTTPClient() *http.Client }:
-		client := s.GetHTTPClient()
-		if own, ok := client.Transport.(*http.Transport); ok {
-			client.Transport = newTransport(own.TLSClientConfig)
+// skipVerifyKeys are the query parameters with which the services turn off the verification of certificates.
+var skipVerifyKeys = []string{"skiptlsverify", "insecureskipverify", "disabletlsverification"}
+
+// newClient returns the client for the service of u. It replaces the service's own, and so its TLS settings too.
+func newClient(u *url.URL) *http.Client {
+	config := &tls.Config{}
+	for key, values := range u.Query() {
+		if slices.Contains(skipVerifyKeys, strings.ToLower(key)) {
+			config.InsecureSkipVerify, _ = format.ParseBool(values[0], false)
 		}
 	}
+	next := download.NewTransport(0)
+	next.TLSClientConfig = config
+	return &http.Client{Transport: transport{next}}
 }

@@ -9,8 +9,8 @@ import (
 	"strconv"
 	"sync"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/apimachinery/pkg/apis/meta/v1/unstructured"
 	"k8s.io/apimachinery/pkg/types"
@@ -237,7 +237,7 @@ func (s *Store) put(r *Resource, o Object) {
 		o.SetUID(old.GetUID())
 		o.SetCreationTimestamp(old.GetCreationTimestamp())
 	} else {
-		o.SetUID(types.UID(uuid.NewString()))
+		o.SetUID(types.UID(uuid.New().String()))
 		o.SetCreationTimestamp(metav1.NewTime(time.Now().UTC().Truncate(time.Second)))
 	}
 	o.SetResourceVersion(strconv.FormatUint(s.rev, 10))

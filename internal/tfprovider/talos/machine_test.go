@@ -8,7 +8,7 @@ import (
 	"testing"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -111,25 +111,24 @@ func TestRetry(t *testing.T) {
 }
 
 func TestErrorClassifier(t *testing.T) {
-	var stop *backoff.PermanentError
 	var r errorClassifier
-	if err := r.classify(status.Error(codes.InvalidArgument, "no")); !errors.As(err, &stop) {
+	if err := r.classify(status.Error(codes.InvalidArgument, "no")); !errors.Is(err, backoff.ErrPermanent) {
 		t.Error("InvalidArgument is not permanent")
 	}
 	odd := status.Error(codes.Unknown, "odd")
 	for i := 1; i <= confirmations; i++ {
-		if err := r.classify(odd); errors.As(err, &stop) != (i == confirmations) {
+		if err := r.classify(odd); errors.Is(err, backoff.ErrPermanent) != (i == confirmations) {
 			t.Errorf("time %d: %v", i, err)
 		}
 	}
 	r = errorClassifier{}
 	for range 10 {
-		if errors.As(r.classify(odd), &stop) || errors.As(r.classify(status.Error(codes.Unavailable, "booting")), &stop) {
+		if errors.Is(r.classify(odd), backoff.ErrPermanent) || errors.Is(r.classify(status.Error(codes.Unavailable, "booting")), backoff.ErrPermanent) {
 			t.Error("non-consecutive errors became permanent")
 		}
 	}
 	r = errorClassifier{}
-	if errors.As(r.classify(machineapi.ErrForeign), &stop) {
+	if errors.Is(r.classify(machineapi.ErrForeign), backoff.ErrPermanent) {
 		t.Error("a single machineapi.ErrForeign became permanent")
 	}
 }

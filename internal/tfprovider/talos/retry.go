@@ -6,7 +6,7 @@ import (
 	"sync"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"google.golang.org/grpc/codes"
 	"google.golang.org/grpc/status"
 
@@ -71,12 +71,10 @@ func retry(ctx context.Context, timeout time.Duration, attempt func(context.Cont
 	defer cancel()
 	var last error
 	var attempts int
-	var permanent bool
 	delays := &backoff.ExponentialBackOff{InitialInterval: initialDelay, MaxInterval: maxDelay, Multiplier: 1.6, RandomizationFactor: 0.1}
 	_, err := backoff.Retry(bounded, func() (struct{}, error) {
 		attempts++
 		err := attempt(bounded)
-		permanent = errors.As(err, new(*backoff.PermanentError))
 		// An attempt cut short by the deadline must not mask an earlier, more useful error.
 		if bounded.Err() == nil || last == nil {
 			last = err
@@ -84,8 +82,8 @@ func retry(ctx context.Context, timeout time.Duration, attempt func(context.Cont
 		return struct{}{}, err
 	}, backoff.WithBackOff(delays), backoff.WithMaxElapsedTime(0))
 	switch {
-	case err == nil, permanent:
-		return err
+	case err == nil, errors.Is(err, backoff.ErrPermanent):
+		return backoff.LastError(err)
 	case ctx.Err() != nil:
 		return &interruptedError{last: last}
 	}

@@ -154,7 +154,7 @@ func TestParseSeedErrors(t *testing.T) {
 	if err != nil || s.network != nil || !cmp.Equal(s.meta.keys(), []string{"a", "b"}) || string(s.userData) != "#!/bin/sh\n" {
 		t.Errorf("a small seed: %+v, %v", s, err)
 	}
-	s, err = seedOf(map[string]string{"meta-data": "instance-id: i-1\n", "network-config": "\t", "user-data": "#cloud-config\n[[["})
+	s, err = seedOf(map[string]string{"meta-data": "instance-id: i-1\n", "network-config": "{", "user-data": "#cloud-config\n[[["})
 	if err == nil || !strings.Contains(err.Error(), "network-config") || !strings.Contains(err.Error(), "user-data") || s.meta.InstanceID != "i-1" {
 		t.Errorf("a broken seed: %+v, %v", s, err)
 	}

@@ -14,7 +14,7 @@ import (
 	"strings"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"golang.org/x/sys/unix"
 )
 
@@ -212,7 +212,8 @@ func uptime() time.Duration {
 
 // waitFor polls try until it succeeds. After the timeout, it returns the last error.
 func waitFor[T any](ctx context.Context, timeout time.Duration, try func() (T, error)) (T, error) {
-	return backoff.Retry(ctx, try, backoff.WithBackOff(backoff.NewConstantBackOff(10*time.Millisecond)), backoff.WithMaxElapsedTime(timeout))
+	result, err := backoff.Retry(ctx, try, backoff.WithBackOff(backoff.NewConstantBackOff(10*time.Millisecond)), backoff.WithMaxElapsedTime(timeout))
+	return result, backoff.LastError(err)
 }
 
 // pause waits for d. It returns false if ctx is done first.

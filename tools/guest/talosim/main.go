@@ -14,8 +14,7 @@ import (
 	"os/signal"
 	"runtime"
 	"syscall"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"freehold.dev/freehold/internal/talosim"
 )
@@ -65,7 +64,7 @@ func serveProxyHealth(ctx context.Context) error {
 }
 
 func machineSpec() (talosim.MachineSpec, error) {
-	spec := talosim.MachineSpec{UUID: uuid.NewString(), Cores: runtime.NumCPU(), Disks: []talosim.DiskSpec{{Name: "vda", GiB: 64}}}
+	spec := talosim.MachineSpec{UUID: uuid.New().String(), Cores: runtime.NumCPU(), Disks: []talosim.DiskSpec{{Name: "vda", GiB: 64}}}
 	userData, err := os.ReadFile("/run/user-data")
 	if err != nil {
 		return spec, fmt.Errorf("read the user data: %w", err)

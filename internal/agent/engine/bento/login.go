@@ -55,6 +55,7 @@ func loginOpenSearch(ctx context.Context, fields *yaml.Node) error {
 	if err != nil {
 		return fmt.Errorf("create a client: %w", err)
 	}
+	defer client.Close()
 	request, _ := http.NewRequestWithContext(ctx, http.MethodHead, "/", http.NoBody) // cannot fail
 	request.Close = true
 	response, err := client.Client.Perform(request)

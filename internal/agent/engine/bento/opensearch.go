@@ -38,13 +38,16 @@ func registerOpenSearch(env *service.Environment) error {
 	}
 	return env.RegisterBatchOutput("opensearch", spec,
 		func(conf *service.ParsedConfig, _ *service.Resources) (service.BatchOutput, service.BatchPolicy, int, error) {
-			client, err := newOpenSearchClient(conf)
-			o := &openSearchOutput{client: client, fields: map[string]*service.InterpolatedString{}}
+			var err error
+			o := &openSearchOutput{fields: map[string]*service.InterpolatedString{}}
 			for key, name := range map[string]string{"action": "action", "_index": "index", "_id": "id", "pipeline": "pipeline", "routing": "routing"} {
 				o.fields[key] = getField(&err, conf.FieldInterpolatedString, name)
 			}
 			batching := getField(&err, conf.FieldBatchPolicy, "batching")
 			inFlight := getField(&err, conf.FieldInt, "max_in_flight")
+			if err == nil {
+				o.client, err = newOpenSearchClient(conf)
+			}
 			return o, batching, inFlight, err
 		})
 }
@@ -73,7 +76,8 @@ func newOpenSearchClient(conf *service.ParsedConfig) (*opensearchapi.Client, err
 
 func (*openSearchOutput) Connect(context.Context) error { return nil }
 
-func (*openSearchOutput) Close(context.Context) error { return nil }
+// Close stops the client's health checks.
+func (o *openSearchOutput) Close(context.Context) error { return o.client.Close() }
 
 // WriteBatch rejects each message that the server has not confirmed.
 func (o *openSearchOutput) WriteBatch(ctx context.Context, batch service.MessageBatch) error {

@@ -134,8 +134,8 @@ func TestOpenSearchRejectsWhatIsNotConfirmed(t *testing.T) {
 		`{}`: "0\n1\n2\n",
 	} {
 		server := httptest.NewServer(http.HandlerFunc(func(w http.ResponseWriter, r *http.Request) {
-			if r.Method == http.MethodHead {
-				return
+			if r.Method != http.MethodPost {
+				return // a health check
 			}
 			body, _ := io.ReadAll(r.Body)
 			const item = `{"index":{"_id":"%d","_index":"i","pipeline":"p"}}` + "\n{}\n"

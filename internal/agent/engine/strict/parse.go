@@ -1,9 +1,8 @@
 package strict
 
 import (
+	"cmp"
 	"errors"
-	"regexp"
-	"strconv"
 	"strings"
 
 	"go.yaml.in/yaml/v4"
@@ -48,20 +47,15 @@ func ParseDocuments(content string) ([]*yaml.Node, []hubv1.Lint) {
 	return roots, nil
 }
 
-// syntaxError matches the first line number and the message of a parser error, whose type the
-// library does not export.
-var syntaxError = regexp.MustCompile(`^yaml: [^:]*(?:line (\d+)|<unknown position>)[^:]*: (?:line \d+[^:]*: )?(.*)`)
-
-// syntaxLint converts a parser error. The parser reports only where the enclosing block starts, so
-// the line is refined with firstInvalidLine.
+// syntaxLint converts a parser error. The parser may notice a mistake only many lines later, so the line is
+// that of the enclosing block, refined with firstInvalidLine.
 func syntaxLint(content string, err error) hubv1.Lint {
-	l := hubv1.Lint{Line: 1, Column: 1, Message: "invalid YAML: " + strings.TrimPrefix(err.Error(), "yaml: ")}
-	if m := syntaxError.FindStringSubmatch(err.Error()); m != nil {
-		line, _ := strconv.Atoi(m[1]) // 0 if the position is unknown
-		l.Line, l.Message = max(1, line), "invalid YAML: "+m[2]
-		if strings.HasPrefix(m[2], "did not find expected ',' or") {
-			l.Line = line + 1 // the parser counts from 0 here
-		}
+	l := hubv1.Lint{Line: 1, Column: 1, Message: "invalid YAML: " + err.Error()}
+	if e, ok := errors.AsType[*yaml.LoadError](err); ok {
+		line := cmp.Or(e.ContextMark.Line, e.Mark.Line, 1) // 0 means unknown
+		// The parser places the end of the input on a line of its own.
+		l.Line = min(line, strings.Count(content, "\n")+1)
+		l.Message = "invalid YAML: " + e.Message
 	}
 	l.Line = max(l.Line, firstInvalidLine(content))
 	return l

@@ -43,7 +43,7 @@ func Decode(content string, into any) (*Document, []hubv1.Lint) {
 	}
 	if typeErr, ok := errors.AsType[*yaml.LoadErrors](err); ok {
 		for _, e := range typeErr.Errors[:min(len(typeErr.Errors), maxErrors)] {
-			lints = append(lints, hubv1.Lint{Line: e.Line, Column: e.Column, Message: describe(root, e)})
+			lints = append(lints, hubv1.Lint{Line: e.Mark.Line, Column: e.Mark.Column, Message: describe(root, e)})
 		}
 		return nil, lints
 	}
@@ -143,11 +143,11 @@ var messages = []struct {
 func describe(root *yaml.Node, e *yaml.LoadError) string {
 	var prefix string
 	walk(root, nil, func(n *yaml.Node, path []string) {
-		if n.Line == e.Line && n.Column == e.Column {
+		if n.Line == e.Mark.Line && n.Column == e.Mark.Column {
 			prefix = fieldName(path) + ": "
 		}
 	})
-	message := e.Err.Error()
+	message := e.Message
 	for _, m := range messages {
 		message = m.pattern.ReplaceAllString(message, m.replacement)
 	}

@@ -18,7 +18,7 @@ func TestSyntaxErrorLines(t *testing.T) {
 		"a: b\nc: *nothing":                    2,
 		"a: b\nc: d: e":                        2,
 		"a: [\"b\", \x00]":                     1,
-		"a: |\n  x\n  y\nb: [\n1,\n2]\n:\n- x": 7,
+		"a: |\n  x\n  y\nb: [\n1,\n2]\n]\n- x": 7,
 		"{\"a\": 1,\n \"b\": [2,\n 3}}":        2,
 	} {
 		_, lints := strict.Parse(content)

@@ -10,10 +10,12 @@ import (
 	"strconv"
 	"strings"
 
-	"helm.sh/helm/v3/pkg/chart"
-	"helm.sh/helm/v3/pkg/chart/loader"
-	"helm.sh/helm/v3/pkg/chartutil"
-	"helm.sh/helm/v3/pkg/engine"
+	"helm.sh/helm/v4/pkg/chart/common"
+	valuesutil "helm.sh/helm/v4/pkg/chart/common/util"
+	chart "helm.sh/helm/v4/pkg/chart/v2"
+	"helm.sh/helm/v4/pkg/chart/v2/loader"
+	chartutil "helm.sh/helm/v4/pkg/chart/v2/util"
+	"helm.sh/helm/v4/pkg/engine"
 
 	"freehold.dev/freehold/internal/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
@@ -38,7 +40,7 @@ func renderChart(job source.Job, cluster engine.ClientProvider) ([]addon.Object,
 	if err != nil {
 		return nil, fmt.Errorf("read the values: %w", err)
 	}
-	if err := chartutil.ProcessDependenciesWithMerge(c, values); err != nil {
+	if err := chartutil.ProcessDependencies(c, values); err != nil {
 		return nil, fmt.Errorf("select the dependencies: %w", err)
 	}
 	files := map[string]string{}
@@ -64,17 +66,17 @@ func renderChart(job source.Job, cluster engine.ClientProvider) ([]addon.Object,
 }
 
 func readValues(job source.Job) (map[string]any, error) {
-	return chartutil.ReadValues([]byte(cloud.TrimHelmValues(job.Addon.Values)))
+	return common.ReadValues([]byte(cloud.TrimHelmValues(job.Addon.Values)))
 }
 
 // templateScope validates values and returns what the templates can refer to. The chart's own
 // definitions count as served, because Helm would install them before it renders.
-func templateScope(job source.Job, c *chart.Chart, values map[string]any, definitions []addon.Object) (chartutil.Values, error) {
-	version, err := chartutil.ParseKubeVersion(job.Target.KubernetesVersion)
+func templateScope(job source.Job, c *chart.Chart, values map[string]any, definitions []addon.Object) (common.Values, error) {
+	version, err := common.ParseKubeVersion(job.Target.KubernetesVersion)
 	if err != nil {
 		return nil, fmt.Errorf("parse the cluster's version: %w", err)
 	}
-	capabilities := chartutil.DefaultCapabilities.Copy()
+	capabilities := common.DefaultCapabilities.Copy()
 	capabilities.KubeVersion = *version
 	capabilities.APIVersions = job.Target.APIVersions
 	for _, o := range definitions {
@@ -91,7 +93,7 @@ func templateScope(job source.Job, c *chart.Chart, values map[string]any, defini
 			capabilities.APIVersions = append(capabilities.APIVersions, apiVersion, apiVersion+"/"+crd.Spec.Names.Kind)
 		}
 	}
-	return chartutil.ToRenderValues(c, values, chartutil.ReleaseOptions{
+	return valuesutil.ToRenderValues(c, values, common.ReleaseOptions{
 		Name: job.Addon.Name, Namespace: job.Addon.Namespace,
 		Revision: job.Target.Revision, IsInstall: !job.Target.Upgrade, IsUpgrade: job.Target.Upgrade,
 	}, capabilities)

@@ -15,8 +15,9 @@ import (
 	"strings"
 	"testing"
 
-	"helm.sh/helm/v3/pkg/chart"
-	"helm.sh/helm/v3/pkg/chartutil"
+	"helm.sh/helm/v4/pkg/chart/common"
+	chart "helm.sh/helm/v4/pkg/chart/v2"
+	chartutil "helm.sh/helm/v4/pkg/chart/v2/util"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud/addon"
@@ -59,7 +60,7 @@ func TestHostileCharts(t *testing.T) {
 		t.Run(name, func(t *testing.T) {
 			path, err := chartutil.Save(&chart.Chart{
 				Metadata:  &chart.Metadata{APIVersion: "v2", Name: "a", Version: "1.0.0+b", KubeVersion: c.kubernetes},
-				Templates: []*chart.File{{Name: "templates/a.yaml", Data: []byte(c.template)}},
+				Templates: []*common.File{{Name: "templates/a.yaml", Data: []byte(c.template)}},
 				Schema:    []byte(cmp.Or(c.schema, "{}")),
 			}, t.TempDir())
 			archive, readErr := os.ReadFile(path)

@@ -9,8 +9,7 @@ import (
 	"slices"
 	"strconv"
 	"strings"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"freehold.dev/freehold/internal/kernel/atomicfile"
 	"freehold.dev/freehold/internal/kernel/ceph"
@@ -147,7 +146,7 @@ func (c *Cluster) createDaemons(ctx context.Context) error {
 	}
 	for id := range c.options.OSDs {
 		osd := OSD(id)
-		fsid := uuid.NewString()
+		fsid := uuid.New().String()
 		if _, err := c.Ceph(ctx, "osd", "create", fsid, strconv.Itoa(id)); err != nil {
 			return err
 		}
@@ -172,7 +171,7 @@ func (c *Cluster) config(adminKey string) []byte {
 	}
 	first := o.Machines[0].Address
 	config := fmt.Appendf(nil, configTemplate,
-		uuid.NewString(), strings.Join(c.client.Monitors, ",v2:"), first.Is4(), first.Is6(), min(o.OSDs, 3), adminKey, store, o.SizeMiB<<20, leaseRatio)
+		uuid.New().String(), strings.Join(c.client.Monitors, ",v2:"), first.Is4(), first.Is6(), min(o.OSDs, 3), adminKey, store, o.SizeMiB<<20, leaseRatio)
 	for _, daemon := range c.Daemons() {
 		machine := c.machineOf(daemon)
 		if daemon == monitorOn(machine) {

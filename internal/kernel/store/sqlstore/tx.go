@@ -8,8 +8,7 @@ import (
 	"maps"
 	"slices"
 	"time"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	"freehold.dev/freehold/internal/kernel/store"
 )
@@ -80,7 +79,7 @@ func (t *tx) create(o *store.Object) error {
 	}
 	obj := *o
 	if obj.UID == "" {
-		obj.UID = uuid.NewString()
+		obj.UID = uuid.New().String()
 	}
 	obj.Generation, obj.Revision = 1, t.next
 	obj.CreatedAt = t.now

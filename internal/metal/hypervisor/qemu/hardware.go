@@ -8,8 +8,7 @@ import (
 	"path/filepath"
 	"slices"
 	"strings"
-
-	"github.com/google/uuid"
+	"uuid"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/diskimage"
@@ -38,7 +37,7 @@ func (h *Hypervisor) PinHardware(ctx context.Context, m vm.Machine, firmware met
 		return hw, host.check(hw) // The guest is running, and would crash if its hardware changed.
 	}
 	if hw.Firmware == (vm.Firmware{}) {
-		hw.UUID = cmp.Or(hw.UUID, uuid.NewString())
+		hw.UUID = cmp.Or(hw.UUID, uuid.New().String())
 		if hw.Firmware, err = h.firstFirmware(ctx, host, m, firmware); err != nil {
 			return vm.Hardware{}, err
 		}

@@ -14,8 +14,8 @@ import (
 	"strings"
 	"syscall"
 	"time"
+	"uuid"
 
-	"github.com/google/uuid"
 	"golang.org/x/sys/unix"
 
 	metalv1 "freehold.dev/freehold/api/metal"
@@ -178,7 +178,7 @@ func (h *Host) detectCPU(ctx context.Context) (err error) {
 
 // Check returns an error that names what the host lacks to start a new BIOS VM.
 func (h Host) Check() error {
-	_, err := h.repin(vm.Hardware{UUID: uuid.Nil.String(), Firmware: vm.Firmware{Type: metalv1.FirmwareBIOS}})
+	_, err := h.repin(vm.Hardware{UUID: uuid.Nil().String(), Firmware: vm.Firmware{Type: metalv1.FirmwareBIOS}})
 	return err
 }
 

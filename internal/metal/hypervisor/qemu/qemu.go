@@ -19,7 +19,7 @@ import (
 	"sync/atomic"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"github.com/moby/locker"
 
 	"freehold.dev/freehold/internal/kernel/cgroup"
@@ -357,6 +357,7 @@ func (h *Hypervisor) retryClaim(ctx context.Context, f func() error) error {
 		}
 		return struct{}{}, err
 	}, backoff.WithBackOff(backoff.NewConstantBackOff(pollInterval)), backoff.WithMaxElapsedTime(h.CommandTimeout))
+	err = backoff.LastError(err)
 	if errors.Is(err, launcher.ErrHeld) {
 		return fmt.Errorf("%w: virtual machine is running or being launched", vm.ErrConflict)
 	}
@@ -371,7 +372,7 @@ func (h *Hypervisor) removeCgroup(ctx context.Context, slot int) error {
 	_, err := backoff.Retry(ctx, func() (struct{}, error) {
 		return struct{}{}, h.Cgroups.Group(strconv.Itoa(slot)).Remove()
 	}, backoff.WithBackOff(backoff.NewConstantBackOff(pollInterval)), backoff.WithMaxElapsedTime(h.CommandTimeout))
-	return err
+	return backoff.LastError(err)
 }
 
 // File names in the VM directory.

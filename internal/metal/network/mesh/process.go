@@ -15,7 +15,7 @@ import (
 	"syscall"
 	"time"
 
-	"github.com/cenkalti/backoff/v5"
+	"github.com/cenkalti/backoff/v7"
 	"golang.org/x/sys/unix"
 	"golang.zx2c4.com/wireguard/conn"
 	"golang.zx2c4.com/wireguard/device"
@@ -98,7 +98,7 @@ func run(name string, out, stderr io.Writer) error {
 	file, err := backoff.Retry(context.Background(), func() (*os.File, error) { return ipc.UAPIOpen(name) },
 		backoff.WithBackOff(backoff.NewConstantBackOff(50*time.Millisecond)), backoff.WithMaxElapsedTime(startTimeout/2))
 	if err != nil {
-		return fmt.Errorf("open the control socket: %w", err)
+		return fmt.Errorf("open the control socket: %w", backoff.LastError(err))
 	}
 	control, err := ipc.UAPIListen(name, file)
 	if err != nil {
