@@ -41,7 +41,7 @@ type failure struct {
 	retryAt time.Time
 }
 
-// lastFailure returns the zero failure if the volume's transfer has not failed since it last made progress.
+// lastFailure returns the latest failure of the volume's transfer, or the zero value if the transfer has made progress since.
 func (m *Manager) lastFailure(id string) failure {
 	value, _ := m.failures.Load(id)
 	last, _ := value.(failure)
@@ -61,15 +61,17 @@ func (m *Manager) Reconcile(ctx context.Context, id string) (reconcile.Result, e
 	r, err := m.load(ctx, id)
 	switch {
 	case errors.Is(err, vm.ErrVolumeNotFound):
+		m.failures.Delete(id)
 		return reconcile.Result{}, nil
 	case err != nil:
 		return reconcile.Result{}, fmt.Errorf("load volume: %w", err)
 	case r.Spec.State == metalv1.VolumeDeleting:
 		return reconcile.Result{}, m.remove(ctx, r)
 	case r.Spec.State != metalv1.VolumeReceiving && r.Spec.State != metalv1.VolumeCopying:
+		m.failures.Delete(id)
 		return m.checkShared(ctx, r), nil
 	}
-	// The progress of a failed attempt queues the volume again, which must not cut the delay short.
+	// An attempt that stored progress before it failed has queued the volume again. Wait for the retry interval anyway.
 	delay := time.Until(m.lastFailure(id).retryAt)
 	if delay > 0 {
 		return reconcile.Result{After: delay}, nil

@@ -32,6 +32,8 @@ type host struct {
 	source *host
 	// duringCopy runs in the middle of a transfer.
 	duringCopy func()
+	// stored, if set, is called after a transfer has stored its progress.
+	stored func()
 }
 
 var export = metalv1.VolumeExport{Move: "m1", Destination: "b"}
@@ -80,7 +82,13 @@ func (h *host) DescribeVolume(ctx context.Context, id string, _ metalv1.VolumeSo
 func (h *host) ReceiveVolume(_ context.Context, id string, _ metalv1.VolumeSource, _ string, f []metalv1.SourceFile, dir string, stored func(string, int64) error) error {
 	h.check(os.WriteFile(filepath.Join(dir, f[0].Name), h.source.read(id), 0o600))
 	h.duringCopy()
-	return stored("0:1", 1)
+	if err := stored("0:1", 1); err != nil {
+		return err
+	}
+	if h.stored != nil {
+		h.stored()
+	}
+	return nil
 }
 
 func (h *host) path(id string) string { return filepath.Join(h.Files.Dir(), id+".qcow2") }
@@ -213,9 +221,14 @@ func TestFailureIsReportedWhileTheStoreIsFull(t *testing.T) {
 			t.Fatalf("got %+v and %v, want a delay before the next attempt", result, err)
 		}
 		<-time.After(result.After)
+		b.stored = func() {
+			if v, err := b.Get(ctx, "x"); err != nil || v.Error != nil {
+				t.Errorf("got %+v and %v, want no fault once the transfer has made progress", v, err)
+			}
+		}
 		b.want(nil)(b.Reconcile(ctx, "x"))
 		v, err = b.Get(ctx, "x")
-		if err != nil || v.State != metalv1.VolumeReceived || v.Error != nil {
+		if err != nil || v.State != metalv1.VolumeReceived {
 			t.Fatalf("got %+v and %v, want a received volume", v, err)
 		}
 	})
