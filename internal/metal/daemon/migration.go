@@ -5,7 +5,6 @@ import (
 	"crypto/tls"
 	"errors"
 	"net"
-	"path/filepath"
 	"time"
 
 	"freehold.dev/freehold/internal/kernel/pki"
@@ -61,8 +60,8 @@ func (d *daemon) buildMigrations(l net.Listener, capacity vm.Host, tokens *token
 	destination := migration.NewDestination(migration.DestinationConfig{
 		Store: d.store, Host: capacity, Disks: arrivingDisks{d}, Images: d.images, Peer: d.transferClient().Peer, CheckHardware: d.hypervisor.CheckHardware,
 		CheckNetwork: d.network.CheckPath, CheckBridges: d.network.CheckBridges, CheckConnected: d.network.CheckConnected,
-		CheckSharedDisks: d.shared.Check, Headroom: filepath.Join(d.cfg.BaseDir, "migration.headroom"),
-		HasVolume: d.volumeFiles.HasData, Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
+		CheckSharedDisks: d.shared.Check,
+		HasVolume:        d.volumeFiles.HasData, Wait: 10 * time.Second, Now: time.Now, Logger: d.logger,
 	})
 	return destination, source, errors.Join(d.controllers.Add(source.Controller()), d.controllers.Add(destination.Controller()))
 }

@@ -17,6 +17,7 @@ import (
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/kernel/store"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -124,10 +125,6 @@ type DestinationConfig struct {
 	CheckSharedDisks func(ctx context.Context, disks []vm.SharedDisk) error
 	// HasVolume reports whether this host has data of a volume, even without a record.
 	HasVolume func(id string) bool
-	// Headroom is the path of a file that reserves space on the store's file system. If the file system
-	// fills up, the file is deleted so that a rollback can still be recorded. Headroom is empty for a
-	// store that is not on disk.
-	Headroom string
 	// Wait is how long a step waits for the VM controller before it records what it is waiting for.
 	Wait   time.Duration
 	Now    func() time.Time
@@ -271,7 +268,7 @@ func (d *Destination) Cancel(ctx context.Context, id string, force bool) (*metal
 }
 
 func (d *Destination) abort(ctx context.Context, id string, force, keepWrites bool) (*metalv1.Migration, error) {
-	return d.request(ctx, id, force, func(tx store.Tx, r *Record) error {
+	return d.request(headroom.Allow(ctx), id, force, func(tx store.Tx, r *Record) error {
 		if s := r.Status.Step; s == StepDestroy || s == StepCompleted {
 			return conflictf("cannot abort migration %s: it was finished", id)
 		}

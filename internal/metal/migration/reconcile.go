@@ -2,10 +2,8 @@ package migration
 
 import (
 	"context"
-	"crypto/rand"
 	"errors"
 	"fmt"
-	"os"
 	"slices"
 	"time"
 
@@ -14,6 +12,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/fsutil"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -122,6 +121,9 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 		after, err := expire(ctx, d.Store, Records.Kind, r.Metadata, d.Now())
 		return reconcile.Result{After: after}, err
 	}
+	if r.Status.Step.rollingBack() {
+		stepCtx = headroom.Allow(stepCtx)
+	}
 	a := &attempt{Destination: d, record: r, vm: r.Spec.VirtualMachineID, source: d.Peer(id, r.Spec)}
 	cause := a.step(stepCtx)
 	if cause == nil || errors.Is(cause, errSuperseded) || stepCtx.Err() != nil {
@@ -132,13 +134,6 @@ func (d *Destination) Reconcile(ctx context.Context, id string) (reconcile.Resul
 	}
 	d.Logger.WarnContext(ctx, "migration step failed", "migration", id, "vm", a.vm, "step", r.Status.Step, "error", cause)
 	err = a.fail(ctx, cause)
-	if isFull(cause) || isFull(err) {
-		// Give up the reserved space, so that the store can record the rollback.
-		freed := os.Remove(d.Headroom) == nil
-		if freed && isFull(err) {
-			err = a.fail(ctx, cause)
-		}
-	}
 	if err != nil && !errors.Is(err, errSuperseded) {
 		return reconcile.Result{}, fmt.Errorf("record failed step: %w", err)
 	}
@@ -201,6 +196,11 @@ func (a *attempt) advance(ctx context.Context, next Step, f func(tx store.Tx, p 
 // not run here.
 func (a *attempt) fail(ctx context.Context, cause error) error {
 	fault, permanent := classify(cause)
+	if permanent && a.record.Status.canRollBack() {
+		ctx = headroom.Allow(ctx)
+	} else {
+		ctx = headroom.AllowPart(ctx) // Repeated failures must leave space for deletions.
+	}
 	return a.update(ctx, func(tx store.Tx, r *Record) error {
 		p := &r.Status
 		if p.Retry == nil {
@@ -210,15 +210,17 @@ func (a *attempt) fail(ctx context.Context, cause error) error {
 			fault.Reason = metalv1.ReasonSourceRefused
 		}
 		p.Retry.Fault = fault
-		canRollBack := !p.Committed && !p.Step.rollingBack()
 		canRetry := !permanent && p.Step != StepLive && !p.timedOut(a.Now())
-		if canRetry || !canRollBack {
+		if canRetry || !p.canRollBack() {
 			return nil
 		}
 		p.Failure = &fault
 		return rollBack(tx, r)
 	})
 }
+
+// canRollBack reports whether a failure may start the rollback.
+func (p Progress) canRollBack() bool { return !p.Committed && !p.Step.rollingBack() }
 
 // sourceRefused reports whether err is the source's own failure. In other steps, and with a rejected
 // grant, an error from the source may be caused by the destination.
@@ -249,21 +251,6 @@ func (p Progress) timedOut(now time.Time) bool {
 }
 
 func isFull(err error) bool { return fsutil.IsFull(err) || errors.Is(err, store.ErrFull) }
-
-// reserveHeadroom creates the headroom file, unless it is complete. It writes random data, so that
-// the file takes up its full size even on a file system that compresses.
-func (d *Destination) reserveHeadroom() error {
-	const size = 4 << 20
-	if d.Headroom == "" {
-		return nil
-	}
-	if info, err := os.Stat(d.Headroom); err == nil && info.Size() == size {
-		return nil
-	}
-	data := make([]byte, size)
-	_, _ = rand.Read(data)
-	return fsutil.StripPath(os.WriteFile(d.Headroom, data, 0o600))
-}
 
 // ErrTransfer means that the connection to the source has failed. Errors that wrap it must have a
 // message that is safe to show to clients.

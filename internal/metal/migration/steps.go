@@ -108,9 +108,6 @@ func mib(bytes int64) int64 { return (bytes + 1<<20 - 1) >> 20 }
 
 // lock locks the source, and creates the VM's record if this host can run it.
 func (a *attempt) lock(ctx context.Context) error {
-	if err := a.reserveHeadroom(); err != nil {
-		return fmt.Errorf("reserve space for a rollback: %w", err)
-	}
 	source, err := a.source.Lock(ctx, metalv1.SourceLock{Grant: a.record.Spec.Grant})
 	if err != nil {
 		return err

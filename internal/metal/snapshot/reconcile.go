@@ -10,6 +10,7 @@ import (
 	"freehold.dev/freehold/internal/kernel/reconcile"
 	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/fsutil"
+	"freehold.dev/freehold/internal/metal/headroom"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/vm"
 )
@@ -71,7 +72,8 @@ func (s *Store) stageAndUpload(ctx context.Context, r *Record) error {
 	}
 	if fault := faultOf(err); fault != nil && ctx.Err() == nil {
 		s.Logger.Warn("snapshot failed", slog.String("snapshot", r.Name), slog.String("vm", r.Spec.VM), slog.String("error", fault.Message))
-		return s.updateState(ctx, r.Name, func(st *State) {
+		// Until the failure is recorded, the snapshot cannot be deleted.
+		return s.updateState(headroom.Allow(ctx), r.Name, func(st *State) {
 			if st.UploadRequests == r.Status.UploadRequests { // a newer request may have working URLs
 				st.Status = metalv1.SnapshotFailed
 				st.Error = fault
