@@ -235,7 +235,7 @@ func TestListReadsEveryPage(t *testing.T) {
 	s := servertest.New(t)
 	err := s.Store.Update(t.Context(), func(tx store.Tx) error {
 		for i := range 1203 {
-			if err := cloud.Tenants.Create(tx, &cloud.Tenant{Metadata: store.Metadata{Name: fmt.Sprintf("t-%04d", i)}}); err != nil {
+			if err := cloud.Tenants.Create(tx, &cloud.Tenant{Name: fmt.Sprintf("t-%04d", i)}); err != nil {
 				return err
 			}
 		}

@@ -155,7 +155,7 @@ func (f *fixture) export(bitmap string) extent.Seq {
 
 func (f *fixture) backUp(name, parent string, extents extent.Seq) *repository.Manifest {
 	m, err := f.repo.Write(f.Context(), repository.Source{
-		ID: repository.ID{Series: "vm", Name: name}, Parent: parent,
+		Series: "vm", Name: name, Parent: parent,
 		Disks: []repository.DiskSource{{Name: "boot", Size: f.size, Incremental: parent != "", Extents: extents}},
 	})
 	f.check(err)

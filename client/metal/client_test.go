@@ -131,7 +131,7 @@ func setup(t *testing.T) (*metal.Client, store.Store) {
 	t.Cleanup(transport.CloseIdleConnections)
 	c := metal.New("https://"+server.Listener.Addr().String()+"/", &http.Client{Transport: transport})
 	_, err := c.CreateVM(t.Context(), "web", metalv1.VMSpec{
-		Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 128}, DiskMiB: 256,
+		CPUMillicores: 1000, MemoryMiB: 128, DiskMiB: 256,
 		Image: metalv1.ImageSpec{
 			Ref: "debian", Architecture: "amd64", Boot: metalv1.BootDisk,
 			RootFS: &metalv1.ImageSource{URL: "https://images.example/disk", SHA256: strings.Repeat("a", 64)},

@@ -23,7 +23,7 @@ func Example() {
 	c := metal.New(host.URL, host.Client())
 
 	vm, err := c.CreateVM(ctx, "web", metalv1.VMSpec{
-		Compute: metalv1.Compute{CPUMillicores: 2000, MemoryMiB: 1024},
+		CPUMillicores: 2000, MemoryMiB: 1024,
 		DiskMiB: 10240,
 		Image: metalv1.ImageSpec{
 			Ref:          "debian-13",

@@ -53,8 +53,7 @@ func exitError(ctx context.Context, err error) error {
 	if cause := context.Cause(ctx); errors.Is(cause, errDetached) || errors.Is(cause, context.Canceled) {
 		return nil
 	}
-	var closed websocket.CloseError
-	if errors.As(err, &closed) {
+	if closed, ok := errors.AsType[websocket.CloseError](err); ok {
 		if closed.Code == websocket.StatusNormalClosure {
 			return nil
 		}

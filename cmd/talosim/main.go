@@ -108,7 +108,7 @@ func serve(ctx context.Context, o options) error {
 func addMachines(sim *talosim.Sim, o options) error {
 	var addrs []netip.Addr
 	if o.addresses != "" {
-		for _, s := range strings.Split(o.addresses, ",") {
+		for s := range strings.SplitSeq(o.addresses, ",") {
 			a, err := netip.ParseAddr(strings.TrimSpace(s))
 			if err != nil {
 				return fmt.Errorf("--addresses: %w", err)

@@ -322,7 +322,7 @@ func (c *Core) saveStreams(ctx context.Context, changed ...*stream) error {
 func put[S any](tx store.Tx, kind store.Type[S, struct{}], name string, spec S) error {
 	r, err := kind.Get(tx, name)
 	if errors.Is(err, store.ErrNotFound) {
-		return kind.Create(tx, &store.Resource[S, struct{}]{Metadata: store.Metadata{Name: name}, Spec: spec})
+		return kind.Create(tx, &store.Resource[S, struct{}]{Name: name, Spec: spec})
 	}
 	if err != nil {
 		return err

@@ -111,7 +111,7 @@ func TestAdoptionAroundNewerVMs(t *testing.T) {
 func TestVMWithoutAManifestIsAdopted(t *testing.T) {
 	inHistory(t, func(t *testing.T, h *history) {
 		seed := func(id, mesh, public string) meta.ObjectReference {
-			spec := metalv1.VMSpec{Compute: metalv1.Compute{CPUMillicores: 500, MemoryMiB: 512}, DiskMiB: 64, SSHKeys: []string{sshKey}}
+			spec := metalv1.VMSpec{CPUMillicores: 500, MemoryMiB: 512, DiskMiB: 64, SSHKeys: []string{sshKey}}
 			spec.Network.MeshIPv4, _ = netip.ParseAddr(mesh)
 			spec.Network.PublicIPv4, _ = netip.ParseAddr(public)
 			h.Host("h1").Seed(id, spec)

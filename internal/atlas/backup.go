@@ -178,7 +178,7 @@ func (d *BackupDescription) RecreatePolicies(tx store.Tx) error {
 		if existing != nil {
 			continue
 		}
-		policy := &BackupPolicy{Metadata: store.Metadata{Name: p.Name, Labels: p.Labels, Annotations: p.Annotations}, Spec: p.Spec}
+		policy := &BackupPolicy{Name: p.Name, Labels: p.Labels, Annotations: p.Annotations, Spec: p.Spec}
 		if err := BackupPolicies.Create(tx, policy); err != nil {
 			return fmt.Errorf("create backup policy %s: %w", p.Name, err)
 		}

@@ -162,7 +162,7 @@ func (c *chaos) start() {
 	c.t.Cleanup(c.stop)
 }
 
-func named(name string) resource.Request { return resource.Request{Ref: resource.Ref{Name: name}} }
+func named(name string) resource.Request { return resource.Request{Name: name} }
 
 // did logs an action. The server may refuse it, but must not fail.
 func (c *chaos) did(err error, action ...any) {

@@ -98,11 +98,11 @@ func LookupByMetalID(r store.Reader, id string) (*VM, error) {
 
 // NameInID returns the part of id that comes from a name, or "" if [MetalID] cannot have derived id.
 func NameInID(id string) string {
-	end := strings.LastIndex(id, "-")
-	if end <= 0 || len(id)-end-1 != idUIDLength {
+	name, uid, _ := strings.CutLast(id, "-")
+	if len(uid) != idUIDLength {
 		return ""
 	}
-	return id[:end]
+	return name
 }
 
 func unknownNamesOf(o *store.Object) (names []string) {

@@ -241,7 +241,7 @@ func TestRemovedHostRejoinsWithASharedDisk(t *testing.T) {
 		h.Host("h1").SetDown(false)
 		status.RegisteredAt = time.Now()
 		h.Update(func(tx store.Tx) error {
-			return atlas.Hosts.Create(tx, &atlas.Host{Metadata: store.Metadata{Name: "h1"}, Status: status})
+			return atlas.Hosts.Create(tx, &atlas.Host{Name: "h1", Status: status})
 		})
 		h.ready("db")
 		h.cephHas(bootDisk("h1", db))

@@ -67,7 +67,7 @@ func TestRejoinAfterMigration(t *testing.T) {
 				c.Host("h2").Intercept(nil)
 				c.Host(test.host).SetDown(false)
 				c.Update(func(tx store.Tx) error {
-					return atlas.Hosts.Create(tx, &atlas.Host{Metadata: store.Metadata{Name: test.host}, Status: returning.Status})
+					return atlas.Hosts.Create(tx, &atlas.Host{Name: test.host, Status: returning.Status})
 				})
 				until("the VM returns", func(vm *atlas.VM) bool { return ready(vm) && vm.Status.Host == test.host })
 			})

@@ -85,7 +85,7 @@ func (h *history) replaceServer() {
 	hosts := atlastest.List(h.Region, atlas.Hosts)
 	h.restore(h.t.TempDir(), func() {
 		for _, old := range hosts {
-			host := &atlas.Host{Metadata: store.Metadata{Name: old.Name, Labels: old.Labels}, Status: old.Status}
+			host := &atlas.Host{Name: old.Name, Labels: old.Labels, Status: old.Status}
 			host.Status.Allocated = atlasv1.Allocation{}
 			h.Update(func(tx store.Tx) error { return atlas.Hosts.Create(tx, host) })
 		}

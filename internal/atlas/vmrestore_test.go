@@ -159,8 +159,8 @@ func TestRestoreIntoExistingVM(t *testing.T) {
 func TestDeletedVMIsRestoredByNewServer(t *testing.T) {
 	withDatabase(t, func(t *testing.T, h *history) {
 		policy := &atlas.BackupPolicy{
-			Metadata: store.Metadata{Name: "databases"},
-			Spec:     atlasv1.VMBackupPolicySpec{Selector: "tier=db", Schedule: "@daily", Retention: atlasv1.Retention{Last: 1}},
+			Name: "databases",
+			Spec: atlasv1.VMBackupPolicySpec{Selector: "tier=db", Schedule: "@daily", Retention: atlasv1.Retention{Last: 1}},
 		}
 		h.Update(func(tx store.Tx) error { return atlas.BackupPolicies.Create(tx, policy) })
 		h.is(atlas.BackupPolicies.Kind, "databases", "True")

@@ -62,7 +62,7 @@ func poolOf(o *store.Object) []string {
 }
 
 func volumeIDOf(o *store.Object) []string {
-	v := &Volume{Metadata: store.Metadata{Name: o.Name, UID: o.UID}}
+	v := &Volume{Name: o.Name, UID: o.UID}
 	_ = json.Unmarshal(o.Status, &v.Status)
 	return []string{VolumeID(v)}
 }

@@ -248,8 +248,7 @@ func decrypt(in io.Reader, passphrase string) (io.Reader, error) {
 		return nil, fmt.Errorf("derive decryption key: %w", err)
 	}
 	out, err := age.Decrypt(in, identity)
-	var noMatch *age.NoIdentityMatchError
-	if errors.As(err, &noMatch) {
+	if _, ok := errors.AsType[*age.NoIdentityMatchError](err); ok {
 		return nil, fmt.Errorf("%w: incorrect passphrase", ErrPassphrase)
 	}
 	if err != nil {

@@ -8,7 +8,6 @@ import (
 	"testing"
 	"time"
 
-	identityv1 "freehold.dev/freehold/api/identity"
 	"freehold.dev/freehold/internal/identity"
 	"freehold.dev/freehold/internal/identity/oidc"
 	"freehold.dev/freehold/internal/server"
@@ -36,7 +35,7 @@ func (s *shell) startSSO() (j *job, input io.WriteCloser, code string) {
 	if link == nil {
 		s.t.Fatalf("no link in %q", j.err.String())
 	}
-	account := identity.Account{SSOAccount: identityv1.SSOAccount{Issuer: "https://id.invalid", Subject: "1", Username: "ada"}, Role: identity.RoleEdit}
+	account := identity.Account{Issuer: "https://id.invalid", Subject: "1", Username: "ada", Role: identity.RoleEdit}
 	_, code, err := s.server.Identity.IssueLoginCode(s.t.Context(), account, link[1])
 	must(s.t, err)
 	return j, input, code + "@127.0.0.1:8080"

@@ -93,7 +93,7 @@ func TestNodeKeepsValuesThatTheDatabaseLacks(t *testing.T) {
 		held := heldValues{}
 		for _, name := range []string{"A", "B"} {
 			key := agentv1.ValueKey{Kind: hubv1.KindFleetVariable, Name: name}
-			held[name] = agentv1.Value{Value: "newer", ValueInfo: agentv1.ValueInfo{ValueKey: key, Object: strings.ToLower(name), Version: name, SetAt: time.Now()}}
+			held[name] = agentv1.Value{Value: "newer", ValueKey: key, Object: strings.ToLower(name), Version: name, SetAt: time.Now()}
 		}
 		has(t, held.sync(a)["A"].Value+"\n", "newer")
 		has(t, s.ok("get", "fleet-variables"), "Diverged")

@@ -148,8 +148,8 @@ func redactUserinfo(s string) string {
 	if !ok {
 		return s
 	}
-	if i := strings.LastIndex(rest, "@"); i >= 0 {
-		return scheme + "://…@" + rest[i+1:]
+	if _, location, ok := strings.CutLast(rest, "@"); ok {
+		return scheme + "://…@" + location
 	}
 	return s
 }

@@ -50,8 +50,8 @@ func (p *Pass) recordEvents(ctx context.Context, earlier map[event]time.Time) ma
 
 func (e event) render(now metav1.Time) *corev1.Event {
 	return &corev1.Event{
-		TypeMeta:       metav1.TypeMeta{APIVersion: "v1", Kind: "Event"},
-		ObjectMeta:     metav1.ObjectMeta{GenerateName: "freehold-", Namespace: cmp.Or(e.object.Namespace, metav1.NamespaceDefault)},
+		APIVersion: "v1", Kind: "Event",
+		GenerateName: "freehold-", Namespace: cmp.Or(e.object.Namespace, metav1.NamespaceDefault),
 		InvolvedObject: e.object, Type: e.eventType, Reason: e.reason, Message: e.message,
 		Source: corev1.EventSource{Component: "freehold"}, FirstTimestamp: now, LastTimestamp: now, Count: 1,
 	}

@@ -81,7 +81,7 @@ func (f *fixture) user(name string, role identity.Role) *identity.User {
 }
 
 func (f *fixture) createToken(ctx context.Context, user string, expiresAt *time.Time) (*identityv1.CreatedToken, error) {
-	return f.svc.CreateToken(ctx, resource.Request{Ref: resource.Ref{Parent: user}},
+	return f.svc.CreateToken(ctx, resource.Request{Parent: user},
 		identityv1.APIToken{Metadata: meta.Metadata{Name: "ci"}, Spec: identityv1.APITokenSpec{ExpiresAt: expiresAt}})
 }
 
@@ -111,7 +111,7 @@ func (f *fixture) demote(name string) error {
 }
 
 func (f *fixture) deleteUser(ctx context.Context, name string) error {
-	_, err := identity.UserDefinition(f.svc).Delete(ctx, f.store, resource.Request{Ref: resource.Ref{Name: name}})
+	_, err := identity.UserDefinition(f.svc).Delete(ctx, f.store, resource.Request{Name: name})
 	return err
 }
 
@@ -233,7 +233,7 @@ func TestSigningKeyGrantsNoAccess(t *testing.T) {
 	f := newFixture(t)
 	f.user("ann", identity.RoleAdmin)
 	token := f.token("ann")
-	account := identity.Account{SSOAccount: identityv1.SSOAccount{Issuer: "idp", Subject: "1", Username: "bob"}, Role: identity.RoleAdmin}
+	account := identity.Account{Issuer: "idp", Subject: "1", Username: "bob", Role: identity.RoleAdmin}
 	_, code, err := f.svc.IssueLoginCode(f.ctx, account, "challenge")
 	if err != nil {
 		t.Fatal(err)
@@ -317,7 +317,7 @@ func TestRevocationsRaceWithUse(t *testing.T) {
 				}
 			})
 		}
-		if _, err := f.svc.RevokeToken(f.ctx, resource.Request{Ref: resource.Ref{Parent: "ann", Name: "ci"}}); err != nil {
+		if _, err := f.svc.RevokeToken(f.ctx, resource.Request{Parent: "ann", Name: "ci"}); err != nil {
 			t.Fatal(err)
 		}
 		f.wantInvalid(token)
@@ -414,7 +414,7 @@ func TestExternalChangeInvalidatesCache(t *testing.T) {
 		if _, err := other.Verify(f.ctx, token); err != nil {
 			t.Fatal(err)
 		}
-		if _, err := identity.UserDefinition(other).Delete(f.ctx, f.store, resource.Request{Ref: resource.Ref{Name: "ann"}}); err != nil {
+		if _, err := identity.UserDefinition(other).Delete(f.ctx, f.store, resource.Request{Name: "ann"}); err != nil {
 			t.Fatal(err)
 		}
 		synctest.Wait()

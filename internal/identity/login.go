@@ -152,8 +152,8 @@ func (s *Service) storeSession(tx store.Tx, user *User, hash string, ttl time.Du
 	}
 	expiresAt := s.config.Now().UTC().Truncate(time.Second).Add(ttl)
 	session := &Session{
-		Metadata: store.Metadata{Name: sessionName(user.Name, hash), Labels: map[string]string{LabelUser: user.Name}},
-		Spec:     identityv1.APITokenSpec{ExpiresAt: &expiresAt, UserUID: user.UID, IDHash: hash},
+		Name: sessionName(user.Name, hash), Labels: map[string]string{LabelUser: user.Name},
+		Spec: identityv1.APITokenSpec{ExpiresAt: &expiresAt, UserUID: user.UID, IDHash: hash},
 	}
 	return session, Sessions.Create(tx, session)
 }

@@ -57,9 +57,8 @@ func sameHash(a, b string) bool { return subtle.ConstantTimeCompare([]byte(a), [
 // sign returns the JWT for a session or API token. record is its name in the store.
 func (s *signer) sign(kind CredentialKind, record, id string, spec identityv1.APITokenSpec) (string, error) {
 	user, _, _ := strings.Cut(record, "/")
-	c := claims{UserUID: spec.UserUID, Kind: kind, Record: record, RegisteredClaims: jwt.RegisteredClaims{
-		Issuer: issuer, Subject: user, ID: id, IssuedAt: jwt.NewNumericDate(s.now()), ExpiresAt: jwt.NewNumericDate(expiry(spec)),
-	}}
+	c := claims{UserUID: spec.UserUID, Kind: kind, Record: record,
+		Issuer: issuer, Subject: user, ID: id, IssuedAt: jwt.NewNumericDate(s.now()), ExpiresAt: jwt.NewNumericDate(expiry(spec))}
 	return jwt.NewWithClaims(jwt.SigningMethodHS256, c).SignedString(s.key)
 }
 

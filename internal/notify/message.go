@@ -67,7 +67,7 @@ func catchUpMessage(dropped int, open []incident, now time.Time) *message {
 	} else {
 		body += "These problems remain:\n\n" + describeAll(open, describeProblem)
 	}
-	return &message{Message: delivery.Message{Title: "Freehold: messages were dropped", Body: body}, CreatedAt: now, Replaces: dropped}
+	return &message{Title: "Freehold: messages were dropped", Body: body, CreatedAt: now, Replaces: dropped}
 }
 
 func newMessage(incidents []incident, state string, describe func(incident) string, now time.Time) *message {

@@ -165,7 +165,7 @@ func (w *world) put(name, service string) {
 		in.Metadata.ResourceVersion = c.Revision
 		write = d.Update
 	}
-	_, err := write(w.t.Context(), w.store.Store, resource.Request{Ref: resource.Ref{Name: name}}, in)
+	_, err := write(w.t.Context(), w.store.Store, resource.Request{Name: name}, in)
 	must(w.t, err)
 }
 

@@ -38,7 +38,7 @@ func (s *Server) buildAPI(context.Context) error {
 	api := rest.New(mux, auditedRequests(resources, s.audit.Record).Configure(config))
 	resources.Register(api, resource.Config{Store: audited(s.Store), Authorize: identityapi.Authorize})
 	resources.RegisterManifests(api, resource.ManifestConfig{
-		Config:      resource.Config{Store: s.Store, Authorize: identityapi.Authorize},
+		Store: s.Store, Authorize: identityapi.Authorize,
 		Audited:     audited,
 		Others:      hubapi.ManifestKinds(s.hubConfig()),
 		LockTimeout: s.setLockTimeout(),

@@ -75,7 +75,7 @@ func TestMoveGuard(t *testing.T) {
 		atlastest.Edit(r, atlas.VMs, vms[1].Name, func(vm *atlas.VM) { vm.Status.Migration = "" })
 
 		<-time.After(guard.settle)
-		moved := &atlas.Migration{Metadata: store.Metadata{Name: "moved"}, Spec: atlasv1.MigrationSpec{VirtualMachine: vms[1].Name}}
+		moved := &atlas.Migration{Name: "moved", Spec: atlasv1.MigrationSpec{VirtualMachine: vms[1].Name}}
 		moved.Status = atlasv1.MigrationStatus{Phase: atlasv1.MigrationCompleted, Mode: atlasv1.MigrationCold, VirtualMachineID: atlas.MetalID(&vms[1].Metadata)}
 		r.Update(func(tx store.Tx) error { return atlas.Migrations.Create(tx, moved) })
 		check(vms[0], "not known yet")

@@ -48,7 +48,7 @@ func TestInterruptedUploadsAreCollected(t *testing.T) {
 		}
 		create(garbage...)
 		create(needed...)
-		pending := &cloud.EtcdSnapshot{Metadata: store.Metadata{Name: "t/pending"}}
+		pending := &cloud.EtcdSnapshot{Name: "t/pending"}
 		pending.Status.Key = "etcd/t/pending.age"
 		if err := s.Update(t.Context(), func(tx store.Tx) error { return cloud.EtcdSnapshots.Create(tx, pending) }); err != nil {
 			t.Fatal(err)

@@ -24,10 +24,8 @@ func TestNewLoadBalancerOfATenantMayLackBackends(t *testing.T) {
 	} {
 		createdAt := time.Now().Add(-test.age)
 		item := &summary.Item{
-			Summary: meta.Summary{
-				Health: meta.HealthWarning, Reason: test.reason, Since: createdAt.Add(test.servedFor),
-				Labels: map[string]string{cloudv1.LabelTenant: test.tenant},
-			},
+			Health: meta.HealthWarning, Reason: test.reason, Since: createdAt.Add(test.servedFor),
+			Labels: map[string]string{cloudv1.LabelTenant: test.tenant},
 			Object: atlasv1.LoadBalancer{Metadata: meta.Metadata{CreatedAt: createdAt}},
 		}
 		if got := objectFinding(item, nil).Health; got != test.want {

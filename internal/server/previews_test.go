@@ -10,7 +10,6 @@ import (
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/server"
 	"freehold.dev/freehold/internal/server/servertest"
 )
@@ -29,7 +28,7 @@ func withSnapshots(t *testing.T, s *servertest.Server) *estate {
 		vm.Status.ID = "web"
 		atlas.Reserve(vm, "h1", vm.Spec.Resources)
 	})
-	prod := &cloud.Tenant{Metadata: store.Metadata{Name: "prod", UID: tenant.Metadata.UID}}
+	prod := &cloud.Tenant{Name: "prod", UID: tenant.Metadata.UID}
 	for hour, name := range []string{"old", "new"} {
 		servertest.Put(t, s, cloud.EtcdSnapshots, "prod/"+name, func(s *cloud.EtcdSnapshot) {
 			*s = *cloud.NewEtcdSnapshot(prod, name, cloudv1.TriggerScheduled, time.Date(2000, 1, 1, hour, 0, 0, 0, time.UTC))

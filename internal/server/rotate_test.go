@@ -97,7 +97,7 @@ func sealedValues(t *testing.T, s *servertest.Server) (values []sealedValue) {
 func TestRotateRootKey(t *testing.T) {
 	t.Setenv("PATH", t.TempDir()) // without Ceph's commands
 	ctx, dir := t.Context(), server.DataDir(t.TempDir())
-	rotation := server.Rotation{Storage: server.Storage{Data: dir}}
+	rotation := server.Rotation{Data: dir}
 	s := startOn(t, dir)
 	old := readRootKey(t, dir.Join("root.key"))
 	api := s.RawClient(t, s.Token)
@@ -172,7 +172,7 @@ func TestRotateSuppliedRootKey(t *testing.T) {
 	config := servertest.Config(t)
 	config.RootKeyFile = writeRootKey(t)
 	servertest.Start(t, config).Stop()
-	rotation := server.Rotation{Storage: server.Storage{Data: config.Data, RootKeyFile: config.RootKeyFile}}
+	rotation := server.Rotation{Data: config.Data, RootKeyFile: config.RootKeyFile}
 	wantRefusal(t, server.RotateRootKey(t.Context(), rotation), "--new-key-file is required")
 	rotation.NewKeyFile = config.RootKeyFile
 	wantRefusal(t, server.RotateRootKey(t.Context(), rotation), "already used")
@@ -187,10 +187,10 @@ func TestRotateSuppliedRootKey(t *testing.T) {
 
 func TestEarlierBackupGetsTheCurrentKeys(t *testing.T) {
 	ctx, config := t.Context(), servertest.Config(t)
-	_, err := server.RotateTLSKey(ctx, server.Rotation{Storage: server.Storage{Data: config.Data}})
+	_, err := server.RotateTLSKey(ctx, server.Rotation{Data: config.Data})
 	wantRefusal(t, err, "no server database")
 	servertest.Start(t, config).Stop()
-	original := server.Rotation{Storage: server.Storage{Data: config.Data}}
+	original := server.Rotation{Data: config.Data}
 	_, err = server.RotateTLSKey(ctx, original)
 	wantRefusal(t, err, "--tls-cert")
 	key, err := pki.ServingKey(string(config.Data))
@@ -223,7 +223,7 @@ func TestRotationWaitsForStreamNodes(t *testing.T) {
 	s := startOn(t, dir)
 	s.RawClient(t, s.Token).Do(http.MethodPost, "/api/v1/nodes", `{"node_id": "edge"}`).Want(http.StatusCreated)
 	check(t, s.Store.Update(ctx, func(tx store.Tx) error {
-		vm := &atlas.VM{Metadata: store.Metadata{Name: "edge"}, Spec: atlasv1.VirtualMachineSpec{StreamNode: true}}
+		vm := &atlas.VM{Name: "edge", Spec: atlasv1.VirtualMachineSpec{StreamNode: true}}
 		check(t, atlas.VMs.Create(tx, vm))
 		node, err := hub.Nodes.Get(tx, "edge")
 		check(t, err)
@@ -232,7 +232,7 @@ func TestRotationWaitsForStreamNodes(t *testing.T) {
 	}))
 	s.Stop()
 
-	rotation := server.Rotation{Storage: server.Storage{Data: dir}}
+	rotation := server.Rotation{Data: dir}
 	wantRefusal(t, server.RotateRootKey(ctx, rotation), "stream nodes, and could not do so afterward: edge")
 	rotation.Force = true
 	check(t, server.RotateRootKey(ctx, rotation))
@@ -249,7 +249,7 @@ func TestRotationExplainsWrongDataDirectory(t *testing.T) {
 	parent := server.DataDir(t.TempDir())
 	packaged := server.DataDir(parent.Join("server"))
 	rotate := func(dir server.DataDir) error {
-		return server.RotateRootKey(t.Context(), server.Rotation{Storage: server.Storage{Data: dir}})
+		return server.RotateRootKey(t.Context(), server.Rotation{Data: dir})
 	}
 	check(t, os.Mkdir(string(packaged), 0o000))
 	wantRefusal(t, rotate(parent), "--data "+string(packaged))

@@ -96,7 +96,7 @@ func Run(ctx context.Context, config Config, ready func(context.Context, *Server
 	if err != nil {
 		return fmt.Errorf("--trusted-proxies: %w", err)
 	}
-	s := &Server{kernel: kernel{config: config}}
+	s := &Server{config: config}
 	defer func() { err = errors.Join(explainDamage(err), s.close()) }()
 	buildRest := s.buildPlanes
 	if config.DatabaseURL != "" {

@@ -47,7 +47,7 @@ func TestTalosEndpoints(t *testing.T) {
 			}
 		}
 		machine := func(tx store.Tx, name, tenant, address string, status cloudv1.MachineStatus, reported ...string) error {
-			m := &cloud.Machine{Metadata: store.Metadata{Name: name}, Spec: cloudv1.MachineSpec{ManagementAddress: address}, Status: status}
+			m := &cloud.Machine{Name: name, Spec: cloudv1.MachineSpec{ManagementAddress: address}, Status: status}
 			if tenant != "" {
 				m.Labels = map[string]string{cloudv1.LabelTenant: tenant}
 			}

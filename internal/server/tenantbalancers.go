@@ -71,7 +71,7 @@ func (tenantRegion) CreateBalancer(tx store.Tx, t *cloud.Tenant, request cluster
 	}
 	address, _ := netip.ParseAddr(request.Address) // The zero value selects any.
 	lb := &atlas.LoadBalancer{
-		Metadata: store.Metadata{Name: name, Labels: labels.Merge(controlPlaneLabels(t), labels.Set{cloudv1.LabelTenant: t.Name})},
+		Name: name, Labels: labels.Merge(controlPlaneLabels(t), labels.Set{cloudv1.LabelTenant: t.Name}),
 		Spec: atlasv1.LoadBalancerSpec{
 			AddressPool: request.AddressPool, Address: address,
 			Network: cloud.VMNetwork(t.UID), Selector: controlPlaneLabels(t).String(),

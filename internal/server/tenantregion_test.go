@@ -42,7 +42,7 @@ func TestRoomForReplacement(t *testing.T) {
 	r.AddHost("h1", atlastest.Capacity(4096))
 	old := r.AddVM("old", "h1", func(vm *atlas.VM) { vm.Status.PublicIPv4 = netip.MustParseAddr("192.0.2.1") })
 	r.Update(func(tx store.Tx) error {
-		pool := &atlas.AddressPool{Metadata: store.Metadata{Name: "lan"}}
+		pool := &atlas.AddressPool{Name: "lan"}
 		pool.Spec.Ranges = []string{"192.0.2.1"}
 		pool.Status.Allocated = 1
 		return atlas.AddressPools.Create(tx, pool)
@@ -82,9 +82,9 @@ func TestRoomInAStoragePool(t *testing.T) {
 	r.AddHost("h1", atlastest.Capacity(4096))
 	old := r.AddVM("old", "h1")
 	r.Update(func(tx store.Tx) error {
-		lan := &atlas.AddressPool{Metadata: store.Metadata{Name: "lan"}}
+		lan := &atlas.AddressPool{Name: "lan"}
 		lan.Spec.Ranges = []string{"192.0.2.1"}
-		ceph := &atlas.StoragePool{Metadata: store.Metadata{Name: "ceph"}, Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}}
+		ceph := &atlas.StoragePool{Name: "ceph", Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}}
 		atlas.SetCondition(&ceph.Status.Readiness, meta.ConditionReady, true, "", "")
 		return errors.Join(atlas.AddressPools.Create(tx, lan), atlas.StoragePools.Create(tx, ceph))
 	})

@@ -26,7 +26,7 @@ func TestRepeatMakesUpForAMissedRestart(t *testing.T) {
 		{"no restart is due any more", "1", false},
 	} {
 		t.Setenv("RESTART_STATUS", run.restartStatus)
-		in := &installer{options: options{timeout: time.Minute}, runDir: dir}
+		in := &installer{timeout: time.Minute, runDir: dir}
 		err := in.startService(t.Context(), serverService, file, map[string]any{"listen": ":8443"}, false)
 		if (err != nil) != run.fails {
 			t.Fatalf("%s: error = %v", run.name, err)

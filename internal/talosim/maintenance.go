@@ -117,11 +117,11 @@ func (m *Machine) Configure(config []byte) error {
 // imageTag returns the tag of an image reference, if it has one that starts with "v".
 func imageTag(ref string) (string, bool) {
 	ref, _, _ = strings.Cut(ref, "@")
-	i := strings.LastIndex(ref, ":")
-	if i < 0 || !strings.HasPrefix(ref[i+1:], "v") || strings.Contains(ref[i:], "/") {
+	_, tag, _ := strings.CutLast(ref, ":")
+	if !strings.HasPrefix(tag, "v") || strings.Contains(tag, "/") {
 		return "", false
 	}
-	return ref[i+1:], true
+	return tag, true
 }
 
 // stableHostname derives a default hostname from seed.

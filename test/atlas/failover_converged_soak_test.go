@@ -54,7 +54,7 @@ func startHyperconverged(t *testing.T) hyperconverged {
 	key := make([]byte, 32)
 	rand.Read(key)
 	h := hyperconverged{
-		site: site{sandbox: newSandbox(t, t.TempDir())}, database: db.Address, rootKey: base64.StdEncoding.EncodeToString(key),
+		sandbox: newSandbox(t, t.TempDir()), database: db.Address, rootKey: base64.StdEncoding.EncodeToString(key),
 		replicas: map[string]*proctest.Process{}, backends: &sync.Map{},
 	}
 	// The hosts need a server before they exist.

@@ -65,7 +65,7 @@ type storageHost struct {
 }
 
 func (l *fenceLab) newTakeover(t *testing.T) *takeover {
-	k := &takeover{sandbox: sandbox{T: t}, lab: l, admin: l.Client(), disk: ceph.Ref{Namespace: fmt.Sprint("vm.", l.machines), Image: "disk"}}
+	k := &takeover{T: t, lab: l, admin: l.Client(), disk: ceph.Ref{Namespace: fmt.Sprint("vm.", l.machines), Image: "disk"}}
 	k.must(k.admin.EnsureNamespace(t.Context(), k.disk.Namespace))
 	k.must(k.admin.Create(t.Context(), k.disk, 4<<20))
 	k.old = k.addHost()

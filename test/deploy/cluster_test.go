@@ -50,9 +50,8 @@ type release struct {
 }
 
 func (c *cluster) newRelease(t *testing.T) *release {
-	namespace, err := c.core.Namespaces().Create(t.Context(), &corev1.Namespace{ObjectMeta: metav1.ObjectMeta{
-		GenerateName: "test-", Labels: map[string]string{"pod-security.kubernetes.io/enforce": "restricted"},
-	}}, metav1.CreateOptions{})
+	namespace, err := c.core.Namespaces().Create(t.Context(), &corev1.Namespace{
+		GenerateName: "test-", Labels: map[string]string{"pod-security.kubernetes.io/enforce": "restricted"}}, metav1.CreateOptions{})
 	check(t, err)
 	// Without it, the first attempts to create a pod fail and back off.
 	wait.NoError(t, "the namespace has a service account", func() error {
@@ -76,7 +75,7 @@ func (r *release) apply(tag, values string) {
 
 func (r *release) createSecret(name string, data map[string]string) {
 	r.t.Helper()
-	_, err := r.core.Secrets(r.namespace).Create(r.t.Context(), &corev1.Secret{ObjectMeta: metav1.ObjectMeta{Name: name}, StringData: data}, metav1.CreateOptions{})
+	_, err := r.core.Secrets(r.namespace).Create(r.t.Context(), &corev1.Secret{Name: name, StringData: data}, metav1.CreateOptions{})
 	check(r.t, err)
 }
 

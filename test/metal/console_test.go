@@ -72,8 +72,7 @@ func (h *host) openConsole(client *http.Client, id, mode, token string) (*websoc
 	ctx, cancel := context.WithTimeout(context.Background(), wait.Timeout)
 	defer cancel()
 	conn, err := metalclient.New(h.api, client).OpenConsole(ctx, id, metalv1.ConsoleMode(mode), token)
-	var rejected *metalclient.Error
-	if errors.As(err, &rejected) {
+	if rejected, ok := errors.AsType[*metalclient.Error](err); ok {
 		return nil, rejected.StatusCode
 	}
 	if err != nil {

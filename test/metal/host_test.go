@@ -314,7 +314,7 @@ func (h *host) waitDeleted(id string) {
 func (h *host) spec(public string) metalv1.VMSpec {
 	images := h.region.images
 	return metalv1.VMSpec{
-		Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 128}, DiskMiB: 256,
+		CPUMillicores: 1000, MemoryMiB: 128, DiskMiB: 256,
 		Image: metalv1.ImageSpec{
 			Ref: "guest@1", Architecture: "amd64", Boot: metalv1.BootKernel,
 			RootFS: images.source("rootfs.qcow2"), Kernel: images.source("vmlinuz"), Initrd: images.source("initrd"),

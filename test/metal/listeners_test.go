@@ -127,7 +127,7 @@ func TestListeners(t *testing.T) {
 		// Every $ref must resolve.
 		for _, m := range regexp.MustCompile(`"\$ref":"#/([^"]+)"`).FindAllStringSubmatch(string(swagger.Body), -1) {
 			var at any = swagger.Object()
-			for _, name := range strings.Split(m[1], "/") {
+			for name := range strings.SplitSeq(m[1], "/") {
 				in, _ := at.(map[string]any)
 				at = in[name]
 			}

@@ -125,7 +125,7 @@ func newRegion(t testing.TB) *region {
 	t.Helper()
 	r := &region{t: t, outside: newNamespace(t, "world")}
 	err := r.outside.in(func() error {
-		if err := netlink.LinkAdd(&netlink.Bridge{LinkAttrs: netlink.LinkAttrs{Name: "br0"}}); err != nil {
+		if err := netlink.LinkAdd(&netlink.Bridge{Name: "br0"}); err != nil {
 			return err
 		}
 		var err error
@@ -178,8 +178,8 @@ func (r *region) newHostNamespace() (s *namespace, address netip.Addr) {
 	address = netip.MustParseAddr(fmt.Sprintf("192.0.2.%d", 10+r.hosts))
 	err := r.outside.in(func() error {
 		pair := &netlink.Veth{
-			LinkAttrs: netlink.LinkAttrs{Name: ours, MasterIndex: r.bridge.Attrs().Index},
-			PeerName:  "eth0", PeerNamespace: netlink.NsFd(s.handle),
+			Name: ours, MasterIndex: r.bridge.Attrs().Index,
+			PeerName: "eth0", PeerNamespace: netlink.NsFd(s.handle),
 		}
 		if err := netlink.LinkAdd(pair); err != nil {
 			return err

@@ -5,6 +5,7 @@ package metal
 import (
 	"fmt"
 	"net/http"
+	"slices"
 	"sync"
 	"time"
 
@@ -129,10 +130,8 @@ func (s *soak) send(v *vmModel, q request) bool {
 			s.mu.Unlock()
 		}
 	default:
-		for _, status := range q.others {
-			if a.Status == status {
-				return true
-			}
+		if slices.Contains(q.others, a.Status) {
+			return true
 		}
 		s.t.Errorf("%s %s: %d %s", q.method, q.path, a.Status, a.Body)
 	}

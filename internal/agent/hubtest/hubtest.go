@@ -100,7 +100,7 @@ func (h *Hub) enroll(w http.ResponseWriter, r *http.Request) {
 		fail(w, http.StatusForbidden, agentv1.CodeEnrollmentRefused, nil)
 		return
 	}
-	writeJSON(w, agentv1.EnrollResponse{Session: agentv1.Session{SessionToken: "session", ExpiresIn: 3600}, RefreshCredential: "refresh"})
+	writeJSON(w, agentv1.EnrollResponse{SessionToken: "session", ExpiresIn: 3600, RefreshCredential: "refresh"})
 }
 
 func (h *Hub) session(w http.ResponseWriter, r *http.Request) {

@@ -107,7 +107,7 @@ func (s *Store) Append(stream, source, text string) {
 	l := s.log(stream)
 	l.mu.Lock()
 	defer l.mu.Unlock()
-	e := entry{Cursor: l.next, LogLine: hubv1.LogLine{Time: time.Now().UTC(), Source: source, Text: truncate(text)}}
+	e := entry{Cursor: l.next, Time: time.Now().UTC(), Source: source, Text: truncate(text)}
 	l.next++
 	l.keep(e)
 	l.write(e)

@@ -29,7 +29,7 @@ func newFixture(t *testing.T) *fixture {
 	return &fixture{atlastest.NewRegion(t), t, addresses.DefaultMesh}
 }
 
-func named(name string) resource.Request { return resource.Request{Ref: resource.Ref{Name: name}} }
+func named(name string) resource.Request { return resource.Request{Name: name} }
 
 // put creates or updates an object through its definition.
 func put[S, T any](f *fixture, d *resource.Definition[S, T], name string, spec S) error {
@@ -71,7 +71,7 @@ func (f *fixture) expect(err error, want string) {
 // Assign fails.
 func (f *fixture) create(name string, n atlasv1.RoutedNetwork) (result error) {
 	f.Update(func(tx store.Tx) error {
-		vm := &atlas.VM{Metadata: store.Metadata{Name: name}, Spec: atlasv1.VirtualMachineSpec{Network: n}}
+		vm := &atlas.VM{Name: name, Spec: atlasv1.VirtualMachineSpec{Network: n}}
 		errs, err := addresses.Admit(tx, vm)
 		if result = errors.Join(err, resource.Invalid(errs...)); result != nil {
 			return nil //nolint:nilerr // The caller gets it.

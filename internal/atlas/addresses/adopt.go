@@ -251,7 +251,7 @@ func claimReserved(tx store.Tx, vm *atlas.VM, labels map[string]string) error {
 	if err != nil {
 		return err
 	}
-	a := cmp.Or(existing, &atlas.ReservedAddress{Metadata: store.Metadata{Name: name, Labels: labels}})
+	a := cmp.Or(existing, &atlas.ReservedAddress{Name: name, Labels: labels})
 	if a.Spec.Address != address {
 		if err := free(tx, a.Spec.AddressPool, a.Spec.Address, reservedOwner(name)); err != nil {
 			return err

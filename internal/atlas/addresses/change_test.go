@@ -14,7 +14,7 @@ func TestMustDropFirst(t *testing.T) {
 	f := newFixture(t)
 	free, ofUnknownVM := netip.MustParseAddr("192.0.2.1"), netip.MustParseAddr("192.0.2.2")
 	f.Update(func(tx store.Tx) error {
-		host := &atlas.Host{Metadata: store.Metadata{Name: "h1"}}
+		host := &atlas.Host{Name: "h1"}
 		host.Status.UnknownVMs = []atlasv1.UnknownVM{{Addresses: []netip.Addr{ofUnknownVM}}}
 		return atlas.Hosts.Create(tx, host)
 	})

@@ -146,9 +146,9 @@ func ReserveHeld(tx store.Tx, vm *atlas.VM) (string, error) {
 	address, pool := vm.Status.PublicIPv4, vm.Spec.Network.AddressPool
 	name := "ip-" + strings.ReplaceAll(address.String(), ".", "-")
 	err := atlas.ReservedAddresses.Create(tx, &atlas.ReservedAddress{
-		Metadata: store.Metadata{Name: name},
-		Spec:     atlasv1.ReservedAddressSpec{AddressPool: pool, Address: address},
-		Status:   atlasv1.ReservedAddressStatus{VirtualMachine: vm.Name},
+		Name:   name,
+		Spec:   atlasv1.ReservedAddressSpec{AddressPool: pool, Address: address},
+		Status: atlasv1.ReservedAddressStatus{VirtualMachine: vm.Name},
 	})
 	if err != nil {
 		return "", fmt.Errorf("create %s: %w", reservedOwner(name), err)

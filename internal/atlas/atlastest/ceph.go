@@ -209,9 +209,9 @@ func (c *CephClient) List(ctx context.Context, namespace string) (images []ceph.
 		switch {
 		case content == "":
 		case strings.HasPrefix(namespace, metalv1.VolumeNamespacePrefix):
-			images = []ceph.Image{{Ref: ceph.Ref{Namespace: namespace, Image: metalv1.DiskImagePrefix + "0"}}}
+			images = []ceph.Image{{Namespace: namespace, Image: metalv1.DiskImagePrefix + "0"}}
 		default:
-			images = []ceph.Image{{Ref: ceph.Ref{Namespace: namespace, Image: metalv1.BaseImage, Snapshot: metalv1.BaseImage}}}
+			images = []ceph.Image{{Namespace: namespace, Image: metalv1.BaseImage, Snapshot: metalv1.BaseImage}}
 		}
 		return nil
 	})

@@ -7,7 +7,6 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // Features returns those of a host with all firmware, swtpm and the given bridges. A new host has no bridges.
@@ -61,7 +60,7 @@ func (h *Host) FailDownload(id string) {
 // AddNetwork stores a bridged network.
 func (r *Region) AddNetwork(name, bridge string) {
 	r.t.Helper()
-	create(r, atlas.Networks, &atlas.Network{Metadata: store.Metadata{Name: name}, Spec: atlasv1.NetworkSpec{Bridge: bridge}}, nil)
+	create(r, atlas.Networks, &atlas.Network{Name: name, Spec: atlasv1.NetworkSpec{Bridge: bridge}}, nil)
 }
 
 // ISO is an edit for [Region.AddImage].

@@ -147,9 +147,7 @@ func (h *Host) recoverVM(req *http.Request, in metalv1.Recovery) (any, *metalv1.
 		namespace := metalv1.VolumeNamespace(v.ID)
 		pool := cmp.Or(h.keys[keyID{v.StoragePool, namespace}].Pool, v.StoragePool) // the key may have yet to arrive
 		h.volumes[v.ID] = &volume{
-			Volume: metalv1.Volume{
-				ID: v.ID, State: metalv1.VolumeReady, SizeMiB: v.SizeMiB, StoragePool: v.StoragePool, VirtualMachineID: id, Manifest: saved.manifests[v.ID],
-			},
+			ID: v.ID, State: metalv1.VolumeReady, SizeMiB: v.SizeMiB, StoragePool: v.StoragePool, VirtualMachineID: id, Manifest: saved.manifests[v.ID],
 			data: cluster.disk(pool + "/" + namespace).data,
 		}
 	}

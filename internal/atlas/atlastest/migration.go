@@ -270,7 +270,7 @@ func (h *Host) createMigration(req *http.Request, spec metalv1.MigrationSpec) (a
 	if fault := h.fits(&machine{}, int64(spec.Resize.MemoryMiB), spec.Resize.DiskMiB); fault != nil {
 		return nil, fault
 	}
-	m := &migration{Migration: metalv1.Migration{ID: id, VirtualMachineID: vm, Mode: spec.Mode, Transfers: []metalv1.Transfer{}}, spec: spec, destination: h}
+	m := &migration{ID: id, VirtualMachineID: vm, Mode: spec.Mode, Transfers: []metalv1.Transfer{}, spec: spec, destination: h}
 	m.source = h.region.hostAt(spec.Source)
 	m.enter(metalv1.MigrationRunning, metalv1.MigrationPreparing)
 	h.migrations[id] = m

@@ -82,7 +82,7 @@ func NewRegionIn(t testing.TB, s store.Store) *Region {
 
 // Capacity returns the capacity of a host with 8 CPUs, 1 TiB of disk and room for 100 VMs.
 func Capacity(memoryMiB int64) atlasv1.Allocation {
-	return atlasv1.Allocation{Resources: atlasv1.Resources{CPUMillicores: 8000, MemoryMiB: memoryMiB, DiskMiB: 1 << 20}, VirtualMachines: 100}
+	return atlasv1.Allocation{CPUMillicores: 8000, MemoryMiB: memoryMiB, DiskMiB: 1 << 20, VirtualMachines: 100}
 }
 
 // NewHost starts a simulated host that the store does not know.
@@ -110,7 +110,7 @@ func (r *Region) NewHost(name string, capacity atlasv1.Allocation) *Host {
 func (r *Region) AddHost(name string, capacity atlasv1.Allocation, edits ...func(*atlas.Host)) *Host {
 	r.t.Helper()
 	h := r.NewHost(name, capacity)
-	host := &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
+	host := &atlas.Host{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}
 	host.Status = atlasv1.HostStatus{Readiness: ready(), Registration: h.Registration, Capacity: capacity, Features: Features()}
 	create(r, atlas.Hosts, host, edits)
 	return h
@@ -119,7 +119,7 @@ func (r *Region) AddHost(name string, capacity atlasv1.Allocation, edits ...func
 // Rejoin stores a simulated host that was removed, as a join does.
 func (r *Region) Rejoin(name string) {
 	r.t.Helper()
-	host := &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
+	host := &atlas.Host{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}
 	host.Status.Registration = r.Host(name).Registration
 	host.Status.RegisteredAt = time.Now().Add(2 * time.Second)
 	atlas.SetCondition(&host.Status.Readiness, meta.ConditionReady, false, "Joining", "")
@@ -168,7 +168,7 @@ func create[S, T any](r *Region, kind store.Type[S, T], obj *store.Resource[S, T
 func (r *Region) AddImage(name string, edits ...func(*atlas.Image)) *atlas.Image {
 	r.t.Helper()
 	boot := atlasv1.Boot{Architecture: "amd64"}
-	image := &atlas.Image{Metadata: store.Metadata{Name: name}, Spec: atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}, Boot: boot}}
+	image := &atlas.Image{Name: name, Spec: atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}, Boot: boot}}
 	image.Status = atlasv1.ImageStatus{Readiness: ready(), Content: atlasv1.Content{
 		Boot: boot, DiskMiB: 64, Files: map[string]atlasv1.File{atlasv1.FileRootFS: {SHA256: digest(name), SizeBytes: 64 << 20}},
 	}}
@@ -182,9 +182,9 @@ func digest(s string) string { return fmt.Sprintf("%x", sha256.Sum256([]byte(s))
 // empty, the VM is Pending. Otherwise it is Ready, holds a reservation and exists on that host.
 func (r *Region) AddVM(name, host string, edits ...func(*atlas.VM)) *atlas.VM {
 	r.t.Helper()
-	vm := &atlas.VM{Metadata: store.Metadata{Name: name, Finalizers: []string{atlasv1.Finalizer}}}
+	vm := &atlas.VM{Name: name, Finalizers: []string{atlasv1.Finalizer}}
 	vm.Spec = atlasv1.VirtualMachineSpec{
-		Image: "debian", Resources: atlasv1.Resources{CPUMillicores: 1000, MemoryMiB: 1024, DiskMiB: 10240},
+		Image: "debian", CPUMillicores: 1000, MemoryMiB: 1024, DiskMiB: 10240,
 		Power: atlasv1.PowerRunning, Hostname: name, Network: atlasv1.RoutedNetwork{Name: atlasv1.DefaultNetwork, Egress: "uplink"},
 	}
 	vm.Status.State = atlasv1.StatePending

@@ -263,7 +263,7 @@ func (h *Host) FailLaunches(fault *metalv1.Fault) {
 func metalSpec(vm *atlas.VM) metalv1.VMSpec {
 	s := vm.Spec
 	return metalv1.VMSpec{
-		Compute: metalv1.Compute{CPUMillicores: int(s.CPUMillicores), MemoryMiB: int(s.MemoryMiB)}, DiskMiB: s.DiskMiB,
+		CPUMillicores: int(s.CPUMillicores), MemoryMiB: int(s.MemoryMiB), DiskMiB: s.DiskMiB,
 		Image: metalv1.ImageSpec{
 			Ref: s.Image, Architecture: "amd64", Boot: metalv1.BootDisk,
 			RootFS: &metalv1.ImageSource{URL: "https://server.test/rootfs", SHA256: digest(s.Image)},

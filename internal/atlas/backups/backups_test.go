@@ -36,7 +36,7 @@ func TestIncrementOutlivesItsParent(t *testing.T) {
 		f.is("one", "gone")
 		f.matchesHost("two")
 
-		restore := &atlas.Restore{Metadata: store.Metadata{Name: "undo"}, Spec: atlasv1.VMRestoreSpec{Backup: "two"}}
+		restore := &atlas.Restore{Name: "undo", Spec: atlasv1.VMRestoreSpec{Backup: "two"}}
 		f.Update(func(tx store.Tx) error { return atlas.Restores.Create(tx, restore) })
 		f.delete(atlas.Backups.Kind, "two")
 		f.is("two", "restore undo")
@@ -58,7 +58,7 @@ func TestVolumeIsNeverOmitted(t *testing.T) {
 		f.host.SetFirmwareVars(f.vm.Status.ID, "vars")
 		f.backUp("one")
 		f.is("one", `waiting for volume "data"`)
-		v := &atlas.Volume{Metadata: store.Metadata{Name: "data"}, Status: atlasv1.VolumeStatus{ID: "v1", State: atlasv1.VolumeAttached, VirtualMachine: "web"}}
+		v := &atlas.Volume{Name: "data", Status: atlasv1.VolumeStatus{ID: "v1", State: atlasv1.VolumeAttached, VirtualMachine: "web"}}
 		f.Update(func(tx store.Tx) error { return atlas.Volumes.Create(tx, v) })
 		pass(2 * time.Second)
 		f.is("one", `did not export volume "data"`)

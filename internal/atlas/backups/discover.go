@@ -164,8 +164,8 @@ func (s *Service) forgetForeign(ctx context.Context, b *atlas.Backup) error {
 // adopt creates the record of a backup. A damaged one gets a record too, so that it can be seen and deleted.
 func (s *Service) adopt(ctx context.Context, repo *repository.Repository, id repository.ID) error {
 	found := &atlas.Backup{
-		Metadata: store.Metadata{UID: id.Name, Finalizers: []string{atlasv1.Finalizer}},
-		Status:   atlasv1.VMBackupStatus{Location: repo.Location(id), VirtualMachineUID: id.Series, Discovered: true},
+		UID: id.Name, Finalizers: []string{atlasv1.Finalizer},
+		Status: atlasv1.VMBackupStatus{Location: repo.Location(id), VirtualMachineUID: id.Series, Discovered: true},
 	}
 	switch r, err := s.open(ctx, found); {
 	case errors.Is(err, repository.ErrNotFound):

@@ -91,7 +91,7 @@ func TestFailingIncrementFallsBackToReadingEverything(t *testing.T) {
 func TestIncrementIsNotAppliedToAnotherVolume(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		adopt := func(name, id string) {
-			v := &atlas.Volume{Metadata: store.Metadata{Name: name}, Status: atlasv1.VolumeStatus{ID: id, State: atlasv1.VolumeAttached, VirtualMachine: "web"}}
+			v := &atlas.Volume{Name: name, Status: atlasv1.VolumeStatus{ID: id, State: atlasv1.VolumeAttached, VirtualMachine: "web"}}
 			f.Update(func(tx store.Tx) error { return atlas.Volumes.Create(tx, v) })
 		}
 		var attached []metalv1.VolumeAttachment
@@ -207,7 +207,7 @@ func TestRecoveredBackupsNeedAttentionOnceExpired(t *testing.T) {
 func TestKernelAndInitrd(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		files := map[string]string{"kernel": noise() + noise(), "initrd": "modules"}
-		f.host.Seed(f.vm.Status.ID, metalv1.VMSpec{Compute: metalv1.Compute{MemoryMiB: 64}, DiskMiB: 64, Image: metalv1.ImageSpec{
+		f.host.Seed(f.vm.Status.ID, metalv1.VMSpec{MemoryMiB: 64, DiskMiB: 64, Image: metalv1.ImageSpec{
 			Cmdline: "quiet",
 			Kernel:  &metalv1.ImageSource{SHA256: files["kernel"]}, Initrd: &metalv1.ImageSource{SHA256: files["initrd"]},
 		}})

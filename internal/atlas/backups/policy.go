@@ -141,8 +141,8 @@ func (p *plan) add(vm *atlas.VM, all series, now time.Time) {
 }
 
 func (p *plan) status(warning string) atlasv1.VMBackupPolicyStatus {
-	status := atlasv1.VMBackupPolicyStatus{VirtualMachines: int64(len(p.lastSuccess)), Unprotected: p.unprotected, NextAt: p.nextAt}
-	status.Readiness = meta.Readiness{ObservedGeneration: p.Generation, Conditions: slices.Clone(p.Status.Conditions)}
+	status := atlasv1.VMBackupPolicyStatus{VirtualMachines: int64(len(p.lastSuccess)), Unprotected: p.unprotected, NextAt: p.nextAt,
+		ObservedGeneration: p.Generation, Conditions: slices.Clone(p.Status.Conditions)}
 	reason, message := reasonProtected, warning
 	switch {
 	case p.Spec.Paused:
@@ -231,7 +231,7 @@ func (s *Service) carryOut(ctx context.Context, p *plan) error {
 			return err
 		}
 		for _, vm := range p.due {
-			b := &atlas.Backup{Metadata: store.Metadata{Finalizers: []string{atlasv1.Finalizer}}}
+			b := &atlas.Backup{Finalizers: []string{atlasv1.Finalizer}}
 			b.Status.Policy = p.Name
 			bind(b, vm)
 			if b.Name, err = atlas.GenerateName(tx, atlas.Backups.Kind, vm.Name, time.Now()); err != nil {

@@ -9,7 +9,6 @@ import (
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/api/meta"
 	"freehold.dev/freehold/internal/atlas"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 func TestRetained(t *testing.T) {
@@ -46,7 +45,7 @@ func history(letters string, last time.Time, step time.Duration) (all series) {
 	states := map[rune]atlasv1.BackupState{'f': atlasv1.BackupFailed, 'l': atlasv1.BackupFailed, 'd': atlasv1.BackupDamaged, 'r': atlasv1.BackupRunning}
 	for i, letter := range letters {
 		at := last.Add(-step * time.Duration(i))
-		b := &atlas.Backup{Metadata: store.Metadata{Name: fmt.Sprint(i), CreatedAt: at}}
+		b := &atlas.Backup{Name: fmt.Sprint(i), CreatedAt: at}
 		b.Status = atlasv1.VMBackupStatus{State: cmp.Or(states[letter], atlasv1.BackupStored), TakenAt: at}
 		b.Status.Conditions = []meta.Condition{{Type: meta.ConditionReady, LastTransitionTime: at}}
 		atlas.SetCondition(&b.Status.Readiness, conditionVerified, letter != 'u', "", "")
@@ -66,7 +65,7 @@ func history(letters string, last time.Time, step time.Duration) (all series) {
 
 func dailyPolicy() *policy {
 	spec := atlasv1.VMBackupPolicySpec{Schedule: "CRON_TZ=Europe/Berlin 0 3 * * *", Retention: atlasv1.Retention{Last: 2}}
-	return must(parsePolicy(&atlas.BackupPolicy{Metadata: store.Metadata{Name: "all"}, Spec: spec}, nil))
+	return must(parsePolicy(&atlas.BackupPolicy{Name: "all", Spec: spec}, nil))
 }
 
 func TestPolicySkipsOnlyTheVMsOfChecks(t *testing.T) {
@@ -79,7 +78,7 @@ func TestPolicySkipsOnlyTheVMsOfChecks(t *testing.T) {
 		{"check-other-1", "abc", true},
 		{"check--1", "", true},
 	} {
-		vm := &atlas.VM{Metadata: store.Metadata{Name: test.name, Labels: map[string]string{atlasv1.LabelCheck: test.runID}}}
+		vm := &atlas.VM{Name: test.name, Labels: map[string]string{atlasv1.LabelCheck: test.runID}}
 		if got := dailyPolicy().selects(vm); got != test.selected {
 			t.Errorf("%+v: selected is %t", test, got)
 		}

@@ -61,7 +61,7 @@ func (s *Service) transfer(ctx context.Context, b *atlas.Backup, total int64, yi
 // yieldToSnapshot returns a [waitError] if copying b would make a snapshot miss its deadline. A host cannot do both
 // at once, and only the backup can be taken later.
 func (s *Service) yieldToSnapshot(ctx context.Context, b *atlas.Backup) error {
-	vm := &atlas.VM{Metadata: store.Metadata{Name: b.Spec.VirtualMachine, UID: b.Status.VirtualMachineUID}}
+	vm := &atlas.VM{Name: b.Spec.VirtualMachine, UID: b.Status.VirtualMachineUID}
 	// Without the database, no snapshot can be taken either.
 	all, _ := view(ctx, s.cfg.Store, func(r store.Reader) ([]*atlas.Snapshot, error) { return snapshots.Of(r, vm) })
 	if i := slices.IndexFunc(all, snapshots.IsUrgent); i >= 0 {

@@ -420,7 +420,7 @@ func (e *evacuation) block(ctx context.Context, disks []disk) error {
 			e.fence.Status.Addresses = addresses
 			return atlas.Fences.Update(tx, e.fence)
 		}
-		fence := &atlas.Fence{Metadata: store.Metadata{Name: e.name}, Status: atlas.FenceStatus{Addresses: needed}}
+		fence := &atlas.Fence{Name: e.name, Status: atlas.FenceStatus{Addresses: needed}}
 		// A host that has never reported has used no disk. The fence is for its removed namesake, which may be another machine.
 		isJoining := e.host != nil && len(e.host.Status.Versions) == 0
 		if e.host != nil && !isJoining {

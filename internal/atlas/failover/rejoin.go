@@ -174,7 +174,7 @@ func (r *run) renameFence(tx store.Tx, name string, status atlas.FenceStatus) er
 	if _, err := tx.Delete(atlas.Fences.Kind.Name, r.name, r.fence.Revision); err != nil {
 		return fmt.Errorf("delete the fence of host %s: %w", r.name, err)
 	}
-	if err := atlas.Fences.Create(tx, &atlas.Fence{Metadata: store.Metadata{Name: name}, Status: status}); err != nil {
+	if err := atlas.Fences.Create(tx, &atlas.Fence{Name: name, Status: status}); err != nil {
 		return fmt.Errorf("store the fence %s: %w", name, err)
 	}
 	return nil

@@ -26,7 +26,7 @@ func newPlanRegion(t testing.TB, memoryMiB ...int64) planRegion {
 	for i, mib := range memoryMiB {
 		r.AddHost(fmt.Sprint("h", i+1), atlastest.Capacity(mib))
 	}
-	pool := &atlas.StoragePool{Metadata: store.Metadata{Name: "ceph"}, Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}}
+	pool := &atlas.StoragePool{Name: "ceph", Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}}
 	atlas.SetCondition(&pool.Status.Readiness, meta.ConditionReady, true, "", "")
 	r.Update(func(tx store.Tx) error { return atlas.StoragePools.Create(tx, pool) })
 	return r

@@ -64,7 +64,7 @@ func instancesOf(lb *atlas.LoadBalancer) map[string]*endpoint {
 	}
 	for _, instance := range lb.Status.Instances {
 		endpoints[instance.Host] = &endpoint{
-			route:   route{address: instance.MeshIPv4, host: unique.Make(instance.Host)},
+			address: instance.MeshIPv4, host: unique.Make(instance.Host),
 			network: unique.Make(lb.Spec.Network), reserved: []string{instance.Host},
 		}
 	}

@@ -61,7 +61,7 @@ func (d *dossier) save(tx store.Tx) (err error) {
 		_, err = tx.Delete(atlas.HostEvidence.Kind.Name, d.name, 0)
 	case !needed || !d.changed():
 	case d.stored == nil:
-		err = atlas.HostEvidence.Create(tx, &atlas.Evidence{Metadata: store.Metadata{Name: d.name}, Status: d.evidence})
+		err = atlas.HostEvidence.Create(tx, &atlas.Evidence{Name: d.name, Status: d.evidence})
 	default:
 		d.stored.Status = d.evidence
 		err = atlas.HostEvidence.Update(tx, d.stored)

@@ -187,7 +187,7 @@ func checkJoin(t *token, host *atlas.Host, csr *pki.CSR, registration atlasv1.Re
 func setRegistration(tx store.Tx, host *atlas.Host, name string, registration atlasv1.Registration) (*atlas.Host, error) {
 	var err error
 	if host == nil {
-		host = &atlas.Host{Metadata: store.Metadata{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}}
+		host = &atlas.Host{Name: name, Labels: map[string]string{atlasv1.LabelHost: name}}
 		host.Status.Registration = registration
 		if err := atlas.RequireFenceCheck(tx, &host.Status); err != nil {
 			return nil, err

@@ -314,14 +314,14 @@ func TestRenew(t *testing.T) {
 func TestDeleteHostOfLoadBalancer(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.admit(f.machine("h1"))
-		lb := &atlas.LoadBalancer{Metadata: store.Metadata{Name: "web"}}
+		lb := &atlas.LoadBalancer{Name: "web"}
 		lb.Status.Instances = []atlasv1.LoadBalancerInstance{{Host: "h1"}}
 		f.Update(func(tx store.Tx) error { return atlas.LoadBalancers.Create(tx, lb) })
 		f.call("DELETE /api/v1/hosts/h1", nil, 409, "has load balancers: web")
 
 		kind := Definition().(*resource.Definition[atlasv1.HostSpec, atlasv1.HostStatus])
-		req := resource.Request{Flags: map[string]bool{resource.FlagForce: true}}
-		req.Name = "h1"
+		req := resource.Request{Flags: map[string]bool{resource.FlagForce: true},
+			Name: "h1"}
 		if result, err := kind.Delete(t.Context(), f.Store, req); err != nil || len(result.Warnings) != 1 {
 			t.Errorf("forced removal = %+v, %v, want a warning", result, err)
 		}
@@ -337,8 +337,8 @@ func TestDeleteAndRejoin(t *testing.T) {
 		f.call("PATCH /api/v1/hosts/h1", map[string]any{"metadata": map[string]any{"labels": map[string]string{atlasv1.LabelHost: "x"}}}, 400, "managed")
 		f.call("DELETE /api/v1/hosts/h1", nil, 409, "web, db-1 (unknown)")
 		kind := Definition().(*resource.Definition[atlasv1.HostSpec, atlasv1.HostStatus])
-		req := resource.Request{DryRun: true, Flags: map[string]bool{resource.FlagForce: true}}
-		req.Name = "h1"
+		req := resource.Request{DryRun: true, Flags: map[string]bool{resource.FlagForce: true},
+			Name: "h1"}
 		if preview, err := kind.Delete(t.Context(), f.Store, req); err != nil || len(preview.Warnings) != 1 {
 			t.Errorf("forced removal = %+v, %v, want a warning", preview, err)
 		}
@@ -375,7 +375,7 @@ func TestJoinAwaitsFenceCheck(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		f.admit(f.machine("h1"))
 		f.Update(func(tx store.Tx) error {
-			return atlas.Fences.Create(tx, &atlas.Fence{Metadata: store.Metadata{Name: "removed"}})
+			return atlas.Fences.Create(tx, &atlas.Fence{Name: "removed"})
 		})
 		f.admit(f.machine("h2"))
 		if atlas.MayHaveStaleVMs(f.host("h1")) || !atlas.MayHaveStaleVMs(f.host("h2")) {

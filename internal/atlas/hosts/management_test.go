@@ -75,9 +75,9 @@ func TestPeersThatTheDatabaseLacksAreClosed(t *testing.T) {
 func TestMeshAddressIsClosedWithThePublicOne(t *testing.T) {
 	a := addressesFrom("203.0.113.7", "10.64.0.7", "203.0.113.8", "10.64.0.8", "10.64.0.9")
 	table := newTable()
-	table.vms["machine"] = &endpoint{public: a[0], route: route{address: a[1]}}
-	table.vms["other"] = &endpoint{public: a[2], route: route{address: a[3]}}
-	table.vms["private"] = &endpoint{route: route{address: a[4]}}
+	table.vms["machine"] = &endpoint{public: a[0], address: a[1]}
+	table.vms["other"] = &endpoint{public: a[2], address: a[3]}
+	table.vms["private"] = &endpoint{address: a[4]}
 	table.setOtherEndpoints([]metalv1.ManagementEndpoints{{Addresses: []netip.Addr{a[0], {}}, TCP: []uint16{50000}}})
 	if got, want := fmt.Sprint(table.managementEndpoints(nil)), "[{[10.64.0.7 203.0.113.7] [50000] []}]"; got != want {
 		t.Errorf("got %s, want %s", got, want)

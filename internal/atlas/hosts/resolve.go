@@ -86,7 +86,7 @@ func (s *Syncer) resolve(ctx context.Context, name string) (result reconcile.Res
 func (s *Syncer) examine(ctx context.Context, name string, entry *atlas.HostEntry) ([]atlasv1.UnknownVM, error) {
 	ctx, cancel := context.WithTimeout(ctx, requestTimeout)
 	defer cancel()
-	host := &atlas.Host{Metadata: store.Metadata{Name: name}}
+	host := &atlas.Host{Name: name}
 	host.Status.Registration = atlasv1.Registration{Address: entry.API.Addr(), APIPort: int(entry.API.Port())}
 	host.Status.Certificate.Fingerprint = entry.Fingerprint
 	client := s.config.Connect(host)

@@ -116,7 +116,7 @@ func Ensure(tx store.Tx, name string) error {
 	case img != nil || !InCatalog(name):
 		return nil
 	}
-	img = &atlas.Image{Metadata: store.Metadata{Name: name}, Spec: atlasv1.ImageSpec{Catalog: name}}
+	img = &atlas.Image{Name: name, Spec: atlasv1.ImageSpec{Catalog: name}}
 	if img.Spec.Architecture, err = regionArchitecture(tx); err != nil {
 		return err
 	}

@@ -109,7 +109,7 @@ func (f *fixture) createImage(name string, spec atlasv1.ImageSpec) error {
 }
 
 func (f *fixture) deleteImage(name string) error {
-	_, err := ImageDefinition().Delete(f.t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: name}})
+	_, err := ImageDefinition().Delete(f.t.Context(), f.Store, resource.Request{Name: name})
 	return err
 }
 

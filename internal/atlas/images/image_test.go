@@ -288,7 +288,7 @@ func TestImageValidation(t *testing.T) {
 		if got := img.Spec.RootFS.URL; got != "https://REDACTED@example.com/disk?REDACTED" {
 			t.Errorf("the redacted URL is %s", got)
 		}
-		_, err := ImageDefinition().Update(t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: "a"}}, &img)
+		_, err := ImageDefinition().Update(t.Context(), f.Store, resource.Request{Name: "a"}, &img)
 		f.fails(err, "cannot be changed")
 	})
 }

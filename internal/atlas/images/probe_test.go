@@ -24,7 +24,7 @@ func TestOnlyUsableDisksAreStored(t *testing.T) {
 		f.fails(f.upload("a", "rootfs", sample("data.vmdk")), "neither BIOS boot code")
 		f.expectBlobs()
 
-		f.ok(f.createImage("forced", atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}, Boot: atlasv1.Boot{Firmware: "uefi"}}))
+		f.ok(f.createImage("forced", atlasv1.ImageSpec{RootFS: &atlasv1.ImageSource{}, Firmware: "uefi"}))
 		f.ok(f.upload("forced", "rootfs", sample("data.vmdk")))
 
 		f.ok(f.upload("a", "rootfs", sample("stream.vmdk")))

@@ -126,9 +126,9 @@ func recordOf(lb *atlas.LoadBalancer) record {
 
 func (rec record) loadBalancer() *atlas.LoadBalancer {
 	return &atlas.LoadBalancer{
-		Metadata: store.Metadata{Name: rec.Name, UID: rec.UID, Labels: rec.Labels, Annotations: rec.Annotations, Finalizers: []string{atlasv1.Finalizer}},
-		Spec:     rec.Spec,
-		Status:   atlasv1.LoadBalancerStatus{Revision: rec.Revision, SpecRevision: rec.SpecRevision, Instances: rec.Instances, Backends: rec.Backends},
+		Name: rec.Name, UID: rec.UID, Labels: rec.Labels, Annotations: rec.Annotations, Finalizers: []string{atlasv1.Finalizer},
+		Spec:   rec.Spec,
+		Status: atlasv1.LoadBalancerStatus{Revision: rec.Revision, SpecRevision: rec.SpecRevision, Instances: rec.Instances, Backends: rec.Backends},
 	}
 }
 

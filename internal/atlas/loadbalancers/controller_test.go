@@ -38,7 +38,7 @@ func run(t *testing.T, test func(*testing.T, *fixture)) {
 			f.AddHost(fmt.Sprint("h", i+1), atlastest.Capacity(8192))
 		}
 		f.Update(func(tx store.Tx) error {
-			return atlas.AddressPools.Create(tx, &atlas.AddressPool{Metadata: store.Metadata{Name: "lan"}, Spec: atlasv1.AddressPoolSpec{Ranges: []string{"192.0.2.100-192.0.2.101"}}})
+			return atlas.AddressPools.Create(tx, &atlas.AddressPool{Name: "lan", Spec: atlasv1.AddressPoolSpec{Ranges: []string{"192.0.2.100-192.0.2.101"}}})
 		})
 		f.addVM("a", "h1", "default")
 		f.addVM("b", "h4", "default")
@@ -78,7 +78,7 @@ func (f *fixture) addVM(name, host, network string) {
 }
 
 func (f *fixture) create(name, overrides string) error {
-	lb := &atlas.LoadBalancer{Metadata: store.Metadata{Name: name}, Spec: atlasv1.LoadBalancerSpec{Selector: "app=web", Ports: []atlasv1.LoadBalancerPort{{Port: 80}}}}
+	lb := &atlas.LoadBalancer{Name: name, Spec: atlasv1.LoadBalancerSpec{Selector: "app=web", Ports: []atlasv1.LoadBalancerPort{{Port: 80}}}}
 	if err := json.Unmarshal([]byte(overrides), &lb.Spec); err != nil {
 		f.t.Fatal(err)
 	}
@@ -130,8 +130,8 @@ func (f *fixture) wantRoute(host string, to netip.Addr) {
 func TestOwnedLoadBalancerTriesItsAddressBeforeItHasVMs(t *testing.T) {
 	run(t, func(t *testing.T, f *fixture) {
 		lb := &atlas.LoadBalancer{
-			Metadata: store.Metadata{Name: "api", Labels: map[string]string{atlasv1.LabelOwner: "tenant"}},
-			Spec:     atlasv1.LoadBalancerSpec{Network: "new", Selector: "a=b", Ports: []atlasv1.LoadBalancerPort{{Port: 80}}},
+			Name: "api", Labels: map[string]string{atlasv1.LabelOwner: "tenant"},
+			Spec: atlasv1.LoadBalancerSpec{Network: "new", Selector: "a=b", Ports: []atlasv1.LoadBalancerPort{{Port: 80}}},
 		}
 		f.Update(func(tx store.Tx) error { return Create(tx, lb) })
 		occupy := func(taken ...netip.Addr) *atlas.LoadBalancer {

@@ -7,12 +7,11 @@ import (
 
 	atlasv1 "freehold.dev/freehold/api/atlas"
 	"freehold.dev/freehold/internal/atlas"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 func TestSelectorExcludesVMsByName(t *testing.T) {
 	set := map[string]string{"app": "web"}
-	vm := &atlas.VM{Metadata: store.Metadata{Name: "b", Labels: set}}
+	vm := &atlas.VM{Name: "b", Labels: set}
 	vm.Status.MeshIPv4 = netip.MustParseAddr("10.0.0.1")
 	for _, excluded := range [][]string{nil, {"a"}, {"b"}, {"a", "b"}} {
 		lb := &atlas.LoadBalancer{Spec: atlasv1.LoadBalancerSpec{Selector: SelectorExcluding(set, excluded)}}

@@ -50,7 +50,7 @@ func TestAdmission(t *testing.T) {
 		f.h2.SetDown(true)
 		f.restart()
 		f.await(busy, atlasv1.MigrationCopying, "to respond")
-		err := atlastest.TryUpdate(f.Region, Definition(), resource.Request{Ref: resource.Ref{Name: busy}, Force: true}, func(m *atlasv1.Migration) {
+		err := atlastest.TryUpdate(f.Region, Definition(), resource.Request{Name: busy, Force: true}, func(m *atlasv1.Migration) {
 			m.Spec.Host, m.Metadata.Finalizers = "h2", []string{}
 		})
 		if err == nil || !strings.Contains(err.Error(), "cannot be changed") || !strings.Contains(err.Error(), "locked the VM") {

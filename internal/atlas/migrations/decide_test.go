@@ -24,7 +24,7 @@ func TestDecide(t *testing.T) {
 		return response{to: get, migration: m}
 	}
 	refused := func(to request, code string) response {
-		return response{to: to, err: &metal.Error{FailureDetail: metalv1.FailureDetail{Code: code}}}
+		return response{to: to, err: &metal.Error{Code: code}}
 	}
 	stuck := func(m *metalv1.Migration) { m.Error = &metalv1.Fault{Message: "no"} }
 	ran := func(m *metalv1.Migration) { m.DowntimeMS = new(int64(1)) }

@@ -127,7 +127,7 @@ func TestDrainSaysWhatItWaitsFor(t *testing.T) {
 
 func TestDrainWaitsForLoadBalancers(t *testing.T) {
 	run(t, func(_ *testing.T, f *fixture) {
-		lb := &atlas.LoadBalancer{Metadata: store.Metadata{Name: "front"}}
+		lb := &atlas.LoadBalancer{Name: "front"}
 		lb.Status.Instances = []atlasv1.LoadBalancerInstance{{Host: "h2"}}
 		f.Update(func(tx store.Tx) error { return atlas.LoadBalancers.Create(tx, lb) })
 		f.drain("h2", true)

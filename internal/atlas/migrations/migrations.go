@@ -163,17 +163,15 @@ func newMigration(vm *atlas.VM, reason string) *atlas.Migration {
 		mode = atlasv1.MigrationLive // Changing the size of a VM does not approve a reboot.
 	}
 	return &atlas.Migration{
-		Metadata: store.Metadata{
-			Name: generateName(vm.Name), Finalizers: []string{atlasv1.Finalizer}, Labels: map[string]string{atlasv1.LabelReason: reason},
-		},
+		Name: generateName(vm.Name), Finalizers: []string{atlasv1.Finalizer}, Labels: map[string]string{atlasv1.LabelReason: reason},
 		Spec:   atlasv1.MigrationSpec{VirtualMachine: vm.Name, Mode: mode},
 		Status: pendingStatus(vm),
 	}
 }
 
 func pendingStatus(vm *atlas.VM) atlasv1.MigrationStatus {
-	s := atlasv1.MigrationStatus{Source: vm.Status.Host, VirtualMachineID: atlas.MetalID(&vm.Metadata)}
-	s.ObservedGeneration = 1 // the spec never changes
+	s := atlasv1.MigrationStatus{Source: vm.Status.Host, VirtualMachineID: atlas.MetalID(&vm.Metadata),
+		ObservedGeneration: 1} // the spec never changes
 	report(&s, atlasv1.MigrationPending, "waiting to start")
 	return s
 }

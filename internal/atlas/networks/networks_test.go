@@ -18,7 +18,7 @@ func TestNetwork(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
 		r, kind := atlastest.NewRegion(t), Definition()
 		r.Run(Controller{Store: r.Store}.Add)
-		lan := resource.Request{Ref: resource.Ref{Name: "lan"}}
+		lan := resource.Request{Name: "lan"}
 		expect := func(err error, text string) {
 			t.Helper()
 			if !strings.Contains(fmt.Sprint(err), text) {

@@ -79,7 +79,7 @@ func TestChoose(t *testing.T) {
 }
 
 func TestExplanationIsBoundedAndStable(t *testing.T) {
-	vm, hosts := placement.Request{Resources: atlasv1.Resources{MemoryMiB: 8192}}, newHosts(500)
+	vm, hosts := placement.Request{MemoryMiB: 8192}, newHosts(500)
 	hosts[499].Unavailable = "draining"
 	_, before := placement.Choose(vm, hosts)
 	hosts[0].Allocated.MemoryMiB = 512

@@ -76,8 +76,8 @@ func EnsureDefault(ctx context.Context, s store.Store) error {
 			return err
 		}
 		return atlas.StoragePools.Create(tx, &atlas.StoragePool{
-			Metadata: store.Metadata{Name: atlasv1.DefaultStoragePool, Labels: map[string]string{labelBuiltIn: "true"}},
-			Spec:     atlasv1.StoragePoolSpec{Driver: atlasv1.DriverLocal},
+			Name: atlasv1.DefaultStoragePool, Labels: map[string]string{labelBuiltIn: "true"},
+			Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverLocal},
 		})
 	})
 }

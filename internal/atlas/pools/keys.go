@@ -110,8 +110,8 @@ func (s *openPool) updateKeys(ctx context.Context, hostName string) (reconcile.R
 
 func (r *keyRun) reconcile(ctx context.Context) (reconcile.Result, error) {
 	facts := &keyFacts{
-		holder: holder{installation: r.cfg.Installation, storagePool: r.pool.Name, host: r.host.Name, joined: max(0, r.host.Status.RegisteredAt.Unix())},
-		pool:   r.pool.Spec.Ceph.Pool, monitors: monitorsOf(r.pool.Spec.Ceph),
+		installation: r.cfg.Installation, storagePool: r.pool.Name, host: r.host.Name, joined: max(0, r.host.Status.RegisteredAt.Unix()),
+		pool: r.pool.Spec.Ceph.Pool, monitors: monitorsOf(r.pool.Spec.Ceph),
 	}
 	var err error
 	facts.has, err = r.listKeys(ctx, facts.monitors[0])

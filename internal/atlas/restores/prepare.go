@@ -36,7 +36,7 @@ func (r *run) prepare(ctx context.Context) error {
 		d := reader.Description()
 		err := r.cfg.Store.View(ctx, func(view store.Reader) error {
 			original, err := vmWithUID(view, d.VM.UID)
-			return cmp.Or(err, r.cfg.Guard(view, cmp.Or(original, &atlas.VM{Metadata: store.Metadata{Name: d.VM.Name, Labels: d.VM.Labels}})))
+			return cmp.Or(err, r.cfg.Guard(view, cmp.Or(original, &atlas.VM{Name: d.VM.Name, Labels: d.VM.Labels})))
 		})
 		if err != nil {
 			return err
@@ -123,10 +123,8 @@ func (r *run) recreate(tx store.Tx, restore *atlas.Restore, d *atlas.BackupDescr
 	name := restore.Spec.VirtualMachine
 	id := atlas.RecreatedID(restore)
 	vm := &atlas.VM{
-		Metadata: store.Metadata{
-			Name: name, UID: restore.Status.VirtualMachineUID, Finalizers: []string{atlasv1.Finalizer},
-			Labels: d.VM.Labels, Annotations: labels.Merge(d.VM.Annotations, labels.Set{atlasv1.AnnotationID: id}),
-		},
+		Name: name, UID: restore.Status.VirtualMachineUID, Finalizers: []string{atlasv1.Finalizer},
+		Labels: d.VM.Labels, Annotations: labels.Merge(d.VM.Annotations, labels.Set{atlasv1.AnnotationID: id}),
 		Spec:   d.Spec,
 		Status: atlasv1.VirtualMachineStatus{State: atlasv1.StatePending, MeshIPv4: d.MeshIPv4, PublicIPv4: d.PublicIPv4},
 	}
@@ -201,7 +199,7 @@ func provideVolume(tx store.Tx, restore *atlas.Restore, to *atlasv1.RestoredVolu
 		}
 		return atlas.SaveVolume(tx, v)
 	}
-	v := &atlas.Volume{Metadata: store.Metadata{Name: to.Name}, Spec: atlasv1.VolumeSpec{SizeMiB: to.Source.SizeMiB, StoragePool: poolOf(*to)}}
+	v := &atlas.Volume{Name: to.Name, Spec: atlasv1.VolumeSpec{SizeMiB: to.Source.SizeMiB, StoragePool: poolOf(*to)}}
 	for _, d := range described {
 		if d.Name == to.Name {
 			v.Labels, v.Annotations = d.Labels, d.Annotations

@@ -308,7 +308,7 @@ func (r *run) adopt(tx store.Tx, id string) error {
 		if other != nil || id == "" || len(new(resource.Info).CheckName(name)) > 0 {
 			continue
 		}
-		s := &atlas.Snapshot{Metadata: store.Metadata{Name: name, Finalizers: []string{atlasv1.Finalizer}}}
+		s := &atlas.Snapshot{Name: name, Finalizers: []string{atlasv1.Finalizer}}
 		bind(s, r.vm)
 		s.Status.ID = id
 		if err := r.observe(tx, s); err != nil {

@@ -49,7 +49,7 @@ func (fakeNodes) Get(r store.Reader, name string) (*Node, error) {
 }
 
 func (fakeNodes) Create(tx store.Tx, name, token string) error {
-	return storedNodes.Create(tx, &storedNode{Metadata: store.Metadata{Name: name}, Spec: nodeSpec{token}})
+	return storedNodes.Create(tx, &storedNode{Name: name, Spec: nodeSpec{token}})
 }
 
 func (fakeNodes) SetMetadata(tx store.Tx, name string, labels, annotations map[string]string) error {

@@ -72,7 +72,7 @@ func TestAddressMovesOnlyOnceItsHostHasDroppedIt(t *testing.T) {
 
 		f.setReady("h1", false)
 		f.update("old", address("none", ""))
-		_, err := addresses.Reserved().Delete(t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: "www"}})
+		_, err := addresses.Reserved().Delete(t.Context(), f.Store, resource.Request{Name: "www"})
 		f.refused(err, "has not dropped it")
 		f.update("new", address("", "www"))
 		f.reason("new", reasonAddressMoving, "still attached to VM old")

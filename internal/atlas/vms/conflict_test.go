@@ -56,7 +56,7 @@ func TestOccupiedAddressesAreSkipped(t *testing.T) {
 		f.reason("db", reasonNoAddress, "set spec.rechecks")
 		f.occupy(1)
 		pools := addresses.Pools(addresses.DefaultMesh)
-		lan := resource.Request{Ref: resource.Ref{Name: "lan"}}
+		lan := resource.Request{Name: "lan"}
 		f.must(atlastest.TryUpdate(f.Region, pools, lan, func(pool *atlasv1.AddressPool) { pool.Spec.Rechecks++ }))
 		equal(t, "address", f.ready("db").Status.PublicIPv4.String(), "203.0.113.2")
 		f.wantConflicts("203.0.113.1")

@@ -248,7 +248,7 @@ func TestDeadHost(t *testing.T) {
 
 		f.Host(host).SetDown(false)
 		f.Update(func(tx store.Tx) error {
-			h := &atlas.Host{Metadata: store.Metadata{Name: host}}
+			h := &atlas.Host{Name: host}
 			atlas.SetCondition(&h.Status.Readiness, meta.ConditionReady, true, "", "")
 			return atlas.Hosts.Create(tx, h)
 		})
@@ -405,7 +405,7 @@ func TestUnreachableHostDoesNotDelayCreation(t *testing.T) {
 	inRegion(t, oneHost, func(t *testing.T, f *fixture) {
 		f.stop()
 		f.Update(func(tx store.Tx) error {
-			h := &atlas.Host{Metadata: store.Metadata{Name: "dead"}}
+			h := &atlas.Host{Name: "dead"}
 			atlas.SetCondition(&h.Status.Readiness, meta.ConditionReady, true, "", "")
 			return atlas.Hosts.Create(tx, h)
 		})

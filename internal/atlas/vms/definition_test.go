@@ -76,7 +76,7 @@ func TestDefaults(t *testing.T) {
 	f.Update(func(tx store.Tx) error {
 		status := atlasv1.VMSnapshotStatus{Resources: size, Network: private}
 		atlas.SetCondition(&status.Readiness, meta.ConditionReady, true, "", "")
-		return atlas.Snapshots.Create(tx, &atlas.Snapshot{Metadata: store.Metadata{Name: "nightly"}, Status: status})
+		return atlas.Snapshots.Create(tx, &atlas.Snapshot{Name: "nightly", Status: status})
 	})
 	f.create("plain")
 	f.create("large", func(s *spec) { s.Image = "large" })
@@ -144,7 +144,7 @@ func TestForcedRemovalLeaksNothing(t *testing.T) {
 		removeFinalizers := func(in *atlasv1.VirtualMachine) {
 			in.Metadata = meta.Metadata{ResourceVersion: in.Metadata.ResourceVersion, Finalizers: []string{}}
 		}
-		req := resource.Request{Ref: resource.Ref{Name: "web"}}
+		req := resource.Request{Name: "web"}
 		rejects(t, atlastest.TryUpdate(f.Region, definition, req, removeFinalizers), "metadata.finalizers")
 		req.Force = true
 		f.must(atlastest.TryUpdate(f.Region, definition, req, removeFinalizers))

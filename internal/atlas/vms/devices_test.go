@@ -24,7 +24,7 @@ func (f *fixture) specOnHost(name string) metalv1.VMSpec {
 }
 
 func (f *fixture) deleteImage(name string) error {
-	_, err := images.ImageDefinition().Delete(f.t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: name}})
+	_, err := images.ImageDefinition().Delete(f.t.Context(), f.Store, resource.Request{Name: name})
 	return err
 }
 

@@ -101,7 +101,7 @@ func (f *fixture) AddHost(name string, capacity atlasv1.Allocation) *atlastest.H
 
 func (f *fixture) addPool(addressRange string) {
 	f.Update(func(tx store.Tx) error {
-		pool := &atlas.AddressPool{Metadata: store.Metadata{Name: "lan"}}
+		pool := &atlas.AddressPool{Name: "lan"}
 		pool.Spec.Ranges, pool.Spec.Default = []string{addressRange}, true
 		return atlas.AddressPools.Create(tx, pool)
 	})
@@ -123,7 +123,7 @@ func (f *fixture) create(name string, edits ...func(*spec)) {
 
 // tryUpdate reads a VM with the view role, edits it and writes it back.
 func (f *fixture) tryUpdate(name string, edit func(*spec)) error {
-	req := resource.Request{Ref: resource.Ref{Name: name}}
+	req := resource.Request{Name: name}
 	return atlastest.TryUpdate(f.Region, definition, req, func(in *atlasv1.VirtualMachine) { edit(&in.Spec) })
 }
 
@@ -134,7 +134,7 @@ func (f *fixture) update(name string, edit func(*spec)) {
 
 func (f *fixture) delete(name string) {
 	f.t.Helper()
-	_, err := definition.Delete(f.t.Context(), f.Store, resource.Request{Ref: resource.Ref{Name: name}})
+	_, err := definition.Delete(f.t.Context(), f.Store, resource.Request{Name: name})
 	f.must(err)
 }
 

@@ -166,8 +166,8 @@ func (m *manifest) keepIdentity(vm *atlas.VM) {
 // toVM returns the VM that m describes, with nothing but its network and devices in the status.
 func (m *manifest) toVM() *atlas.VM {
 	return &atlas.VM{
-		Metadata: store.Metadata{Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer}},
-		Spec:     m.Spec,
+		Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer},
+		Spec: m.Spec,
 		Status: atlasv1.VirtualMachineStatus{
 			MeshIPv4: m.MeshIPv4, PublicIPv4: m.PublicIPv4, InheritedNetwork: m.InheritedNetwork, Hardware: m.Hardware, NICs: slices.Clone(m.NICs),
 			ReleasingNICs: m.ReleasingNICs,

@@ -26,7 +26,7 @@ func factsWith(a, b metalv1.VolumeState) *facts {
 		if state == "removed" {
 			continue
 		}
-		f.hosts[name] = &atlas.Host{Metadata: store.Metadata{Name: name}}
+		f.hosts[name] = &atlas.Host{Name: name}
 		f.candidates = append(f.candidates, placement.Host{Name: name})
 		atlas.SetCondition(&f.hosts[name].Status.Readiness, meta.ConditionReady, state != "down", "", "")
 		switch state {

@@ -9,7 +9,6 @@ import (
 	"freehold.dev/freehold/api/meta"
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/atlas"
-	"freehold.dev/freehold/internal/kernel/store"
 )
 
 // manifestVersion must be incremented with any change that another server could misread.
@@ -62,8 +61,8 @@ func manifestOf(seen *metalv1.Volume) manifest {
 func recordOf(host string, seen *metalv1.Volume) *atlas.Volume {
 	m := manifestOf(seen)
 	v := &atlas.Volume{
-		Metadata: store.Metadata{Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer}},
-		Spec:     atlasv1.VolumeSpec{SizeMiB: seen.SizeMiB, StoragePool: m.StoragePool},
+		Name: m.Name, UID: m.UID, Labels: m.Labels, Annotations: m.Annotations, Finalizers: []string{atlasv1.Finalizer},
+		Spec: atlasv1.VolumeSpec{SizeMiB: seen.SizeMiB, StoragePool: m.StoragePool},
 	}
 	if atlas.VolumeID(v) != seen.ID {
 		v.UID = ""

@@ -35,7 +35,7 @@ func (r *run) vmOf(ctx context.Context, g *guest) (*atlasv1.VirtualMachine, erro
 // boot creates the VM of g, and waits for its guest.
 func (s *step) boot(ctx context.Context, g *guest) (string, error) {
 	spec := atlasv1.VirtualMachineSpec{
-		Image: s.Image, Resources: atlasv1.Resources{MemoryMiB: guestMemoryMiB}, Placement: onHost(g.host), NoSavedSSHKeys: true,
+		Image: s.Image, MemoryMiB: guestMemoryMiB, Placement: onHost(g.host), NoSavedSSHKeys: true,
 		// If the hostname were the VM's name, the guest could resolve that without asking.
 		Hostname: "check",
 		// A network of its own keeps the run apart from all other VMs.

@@ -16,7 +16,7 @@ func (s *step) checkBackup(ctx context.Context, p pair) (string, error) {
 		return "", err
 	}
 	// During a restore, the host has two copies of the disk.
-	if _, err := s.hostWithRoom(ctx, g.host, atlasv1.Allocation{Resources: atlasv1.Resources{DiskMiB: vm.Spec.DiskMiB}}); err != nil {
+	if _, err := s.hostWithRoom(ctx, g.host, atlasv1.Allocation{DiskMiB: vm.Spec.DiskMiB}); err != nil {
 		return "", err
 	}
 	saved, err := s.ask(ctx, g, "the guest to write test data", "write")

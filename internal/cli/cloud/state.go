@@ -24,24 +24,22 @@ type stateVersionStatus struct {
 
 func stateVersionKind() *resource.Kind {
 	return &resource.Kind{
-		APIResource: meta.APIResource{
-			Kind: "StateVersion", Singular: "state-version", Plural: "state-versions",
-			Description: "A version of a tenant's OpenTofu state. The server keeps the last 50.",
-			Parent:      "Tenant", ParentLabel: cloudv1.LabelTenant,
-			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet},
-			Columns: []meta.Column{
-				resource.LabelColumn("TENANT", cloudv1.LabelTenant),
-				{Name: "NAME", JSONPath: "{.metadata.name}"},
-				{Name: "CURRENT", JSONPath: "{.status.current}", Format: meta.FormatBool},
-				{Name: "AGE", JSONPath: "{.metadata.createdAt}", Format: meta.FormatAge},
-				{Name: "BYTES", JSONPath: "{.status.size}"},
-				{Name: "APPLY", JSONPath: "{.status.apply}"},
-				{Name: "RESTORED-FROM", JSONPath: "{.status.restoredFrom}"},
-				{Name: "SERIAL", JSONPath: "{.status.serial}", Wide: true},
-			},
+		Kind: "StateVersion", Singular: "state-version", Plural: "state-versions",
+		Description: "A version of a tenant's OpenTofu state. The server keeps the last 50.",
+		Parent:      "Tenant", ParentLabel: cloudv1.LabelTenant,
+		Verbs: []meta.Verb{meta.VerbList, meta.VerbGet},
+		Columns: []meta.Column{
+			resource.LabelColumn("TENANT", cloudv1.LabelTenant),
+			{Name: "NAME", JSONPath: "{.metadata.name}"},
+			{Name: "CURRENT", JSONPath: "{.status.current}", Format: meta.FormatBool},
+			{Name: "AGE", JSONPath: "{.metadata.createdAt}", Format: meta.FormatAge},
+			{Name: "BYTES", JSONPath: "{.status.size}"},
+			{Name: "APPLY", JSONPath: "{.status.apply}"},
+			{Name: "RESTORED-FROM", JSONPath: "{.status.restoredFrom}"},
+			{Name: "SERIAL", JSONPath: "{.status.serial}", Wide: true},
 		},
-		Hooks: resource.Hooks{DefaultLimit: 50},
-		Type:  reflect.TypeFor[meta.Resource[struct{}, stateVersionStatus]](),
+		DefaultLimit: 50,
+		Type:         reflect.TypeFor[meta.Resource[struct{}, stateVersionStatus]](),
 		Open: func(c *client.Client, tenant string) resource.Collection {
 			return stateVersions{client: c, tenant: tenant}
 		},

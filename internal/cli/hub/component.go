@@ -14,16 +14,14 @@ import (
 
 func componentKind() *resource.Kind {
 	return &resource.Kind{
-		APIResource: meta.APIResource{
-			Kind: "Component", Singular: "component", Plural: "components",
-			Description: "An input, processor, output or other building block that pipelines can use.",
-			Path:        "/api/v1/components",
-			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet},
-			Columns: []meta.Column{
-				nameColumn,
-				{Name: "STATUS", JSONPath: "{.spec.status}"},
-				{Name: "SUMMARY", JSONPath: "{.spec.summary}", Wide: true},
-			},
+		Kind: "Component", Singular: "component", Plural: "components",
+		Description: "An input, processor, output or other building block that pipelines can use.",
+		Path:        "/api/v1/components",
+		Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet},
+		Columns: []meta.Column{
+			nameColumn,
+			{Name: "STATUS", JSONPath: "{.spec.status}"},
+			{Name: "SUMMARY", JSONPath: "{.spec.summary}", Wide: true},
 		},
 		Type: reflect.TypeFor[meta.Resource[hubv1.PipelineComponent, resource.Status]](),
 		Open: func(c *client.Client, _ string) resource.Collection { return components{hub: c.Hub()} },

@@ -29,23 +29,21 @@ type configVersionStatus struct {
 
 func configVersionKind() *resource.Kind {
 	return &resource.Kind{
-		APIResource: meta.APIResource{
-			Kind: "ConfigVersion", Singular: "config-version", Plural: "config-versions", ShortNames: []string{"cv", "config"},
-			Description: "An immutable configuration of a stream or node. The same content always has the same version.",
-			Path:        "/api/v1/config-versions",
-			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet},
-			Columns: []meta.Column{
-				nameColumn,
-				{Name: "ENGINE", JSONPath: "{.spec.engine}"},
-				{Name: "SIZE", JSONPath: "{.status.size}"},
-				{Name: "USER", JSONPath: "{.status.user}"},
-				ageColumn,
-				{Name: "DESCRIPTION", JSONPath: "{.spec.description}"},
-				{Name: "DIGEST", JSONPath: "{.status.digest}", Wide: true},
-			},
+		Kind: "ConfigVersion", Singular: "config-version", Plural: "config-versions", ShortNames: []string{"cv", "config"},
+		Description: "An immutable configuration of a stream or node. The same content always has the same version.",
+		Path:        "/api/v1/config-versions",
+		Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet},
+		Columns: []meta.Column{
+			nameColumn,
+			{Name: "ENGINE", JSONPath: "{.spec.engine}"},
+			{Name: "SIZE", JSONPath: "{.status.size}"},
+			{Name: "USER", JSONPath: "{.status.user}"},
+			ageColumn,
+			{Name: "DESCRIPTION", JSONPath: "{.spec.description}"},
+			{Name: "DIGEST", JSONPath: "{.status.digest}", Wide: true},
 		},
-		Hooks: resource.Hooks{DefaultLimit: 50},
-		Type:  reflect.TypeFor[meta.Resource[configVersionSpec, configVersionStatus]](),
+		DefaultLimit: 50,
+		Type:         reflect.TypeFor[meta.Resource[configVersionSpec, configVersionStatus]](),
 		Open: func(c *client.Client, _ string) resource.Collection {
 			return configVersions{hub: c.Hub()}
 		},

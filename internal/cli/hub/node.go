@@ -36,28 +36,24 @@ type nodeStatus struct {
 
 func (a *app) nodeKind() *resource.Kind {
 	return &resource.Kind{
-		APIResource: meta.APIResource{
-			Kind: "Node", Singular: "node", Plural: "nodes", ShortNames: []string{"no"},
-			Description: "A Linux host that runs streams with freehold-agent. It is ready when it is online and its configuration is in sync.",
-			Path:        "/api/v1/nodes",
-			Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
-			Conditions:  []string{hubv1.ConditionIdentityConflict, meta.ConditionVersionSkew},
-			Manifests:   nodeManifests,
-			Columns: []meta.Column{
-				nameColumn,
-				{Name: "STATE", JSONPath: "{.status.summary}"},
-				sinceColumn,
-				{Name: "STREAMS", JSONPath: "{.status.streamSummary}"},
-				{Name: "AGENT", JSONPath: "{.status.agentVersion}"},
-				{Name: "LAST-REPORT", JSONPath: "{.status.lastReportAt}", Format: meta.FormatTime, Default: "never"},
-				ageColumn,
-				{Name: "CAPABILITIES", JSONPath: "{.status.capabilities[*]}", Wide: true},
-			},
+		Kind: "Node", Singular: "node", Plural: "nodes", ShortNames: []string{"no"},
+		Description: "A Linux host that runs streams with freehold-agent. It is ready when it is online and its configuration is in sync.",
+		Path:        "/api/v1/nodes",
+		Verbs:       []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
+		Conditions:  []string{hubv1.ConditionIdentityConflict, meta.ConditionVersionSkew},
+		Manifests:   nodeManifests,
+		Columns: []meta.Column{
+			nameColumn,
+			{Name: "STATE", JSONPath: "{.status.summary}"},
+			sinceColumn,
+			{Name: "STREAMS", JSONPath: "{.status.streamSummary}"},
+			{Name: "AGENT", JSONPath: "{.status.agentVersion}"},
+			{Name: "LAST-REPORT", JSONPath: "{.status.lastReportAt}", Format: meta.FormatTime, Default: "never"},
+			ageColumn,
+			{Name: "CAPABILITIES", JSONPath: "{.status.capabilities[*]}", Wide: true},
 		},
-		Hooks: resource.Hooks{
-			HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"},
-			Normalize: normalizeNode, EncodeSpec: encodeConfig, ConfirmLabels: confirmLabels, Describe: describeFleetVariables,
-		},
+		HiddenFields: []string{"config"}, DeleteFlags: []string{"force", "idempotency-key"},
+		Normalize: normalizeNode, EncodeSpec: encodeConfig, ConfirmLabels: confirmLabels, Describe: describeFleetVariables,
 		Type: reflect.TypeFor[meta.Resource[configSpec, nodeStatus]](),
 		Open: func(c *client.Client, _ string) resource.Collection {
 			return nodes{hub: c.Hub(), env: a.Env, configs: configCache{}}

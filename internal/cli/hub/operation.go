@@ -41,27 +41,25 @@ type operationStatus struct {
 
 func operationKind() *resource.Kind {
 	return &resource.Kind{
-		APIResource: meta.APIResource{
-			Kind: "Operation", Singular: "operation", Plural: "operations", ShortNames: []string{"op"},
-			Description: "The record of an accepted change to a stream or a node's configuration.",
-			Parent:      "Node", ParentLabel: hubv1.LabelNode, Path: "/api/v1/operations",
-			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet},
-			Columns: []meta.Column{
-				nameColumn, nodeColumn,
-				{Name: "STREAM", JSONPath: "{.spec.stream}"},
-				{Name: "TYPE", JSONPath: "{.spec.type}"},
-				{Name: "DESIRED", JSONPath: "{.spec.state} {.spec.configVersion}"},
-				{Name: "STATE", JSONPath: "{.status.state}"},
-				{Name: "ATTEMPTS", JSONPath: "{.status.attempts}"},
-				{Name: "USER", JSONPath: "{.spec.user}"},
-				ageColumn,
-				{Name: "DURATION", JSONPath: "{.status.duration}"},
-				{Name: "CORRELATION", JSONPath: "{.spec.correlationId}", Wide: true},
-				{Name: "FAILURE", JSONPath: "{.status.failure.message}", Wide: true},
-			},
+		Kind: "Operation", Singular: "operation", Plural: "operations", ShortNames: []string{"op"},
+		Description: "The record of an accepted change to a stream or a node's configuration.",
+		Parent:      "Node", ParentLabel: hubv1.LabelNode, Path: "/api/v1/operations",
+		Verbs: []meta.Verb{meta.VerbList, meta.VerbGet},
+		Columns: []meta.Column{
+			nameColumn, nodeColumn,
+			{Name: "STREAM", JSONPath: "{.spec.stream}"},
+			{Name: "TYPE", JSONPath: "{.spec.type}"},
+			{Name: "DESIRED", JSONPath: "{.spec.state} {.spec.configVersion}"},
+			{Name: "STATE", JSONPath: "{.status.state}"},
+			{Name: "ATTEMPTS", JSONPath: "{.status.attempts}"},
+			{Name: "USER", JSONPath: "{.spec.user}"},
+			ageColumn,
+			{Name: "DURATION", JSONPath: "{.status.duration}"},
+			{Name: "CORRELATION", JSONPath: "{.spec.correlationId}", Wide: true},
+			{Name: "FAILURE", JSONPath: "{.status.failure.message}", Wide: true},
 		},
-		Hooks: resource.Hooks{DefaultLimit: 50},
-		Type:  reflect.TypeFor[meta.Resource[operationSpec, operationStatus]](),
+		DefaultLimit: 50,
+		Type:         reflect.TypeFor[meta.Resource[operationSpec, operationStatus]](),
 		Open: func(c *client.Client, node string) resource.Collection {
 			return operations{hub: c.Hub(), node: node}
 		},

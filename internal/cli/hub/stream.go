@@ -48,32 +48,28 @@ type streamStatus struct {
 
 func (a *app) streamKind() *resource.Kind {
 	return &resource.Kind{
-		APIResource: meta.APIResource{
-			Kind: "Stream", Singular: "stream", Plural: "streams",
-			Description: "A Bento pipeline or a process that runs on a node.",
-			Parent:      "Node", ParentLabel: hubv1.LabelNode,
-			Verbs: []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
-			Conditions: []string{
-				conditionHealthy, hubv1.ConditionBacklogUnreadable, hubv1.ConditionBufferStranded, hubv1.ConditionDeadLetters,
-				hubv1.ConditionLimitsNotEnforced, hubv1.ConditionRestartRequired, hubv1.ConditionWaitingForLease,
-			},
-			Manifests: streamManifests,
-			Columns: []meta.Column{
-				nodeColumn, nameColumn,
-				{Name: "DESIRED", JSONPath: "{.spec.state}"},
-				{Name: "OBSERVED", JSONPath: "{.status.state}"},
-				{Name: "CONVERGENCE", JSONPath: "{.status.summary}"},
-				{Name: "CONFIG", JSONPath: "{.status.configSummary}"},
-				{Name: "GEN", JSONPath: "{.metadata.generation}"},
-				sinceColumn,
-				{Name: "OPERATION", JSONPath: "{.status.operation}", Wide: true},
-				{Name: "FAILURE", JSONPath: "{.status.failure.message}"},
-			},
+		Kind: "Stream", Singular: "stream", Plural: "streams",
+		Description: "A Bento pipeline or a process that runs on a node.",
+		Parent:      "Node", ParentLabel: hubv1.LabelNode,
+		Verbs: []meta.Verb{meta.VerbList, meta.VerbGet, meta.VerbWatch, meta.VerbCreate, meta.VerbUpdate, meta.VerbDelete},
+		Conditions: []string{
+			conditionHealthy, hubv1.ConditionBacklogUnreadable, hubv1.ConditionBufferStranded, hubv1.ConditionDeadLetters,
+			hubv1.ConditionLimitsNotEnforced, hubv1.ConditionRestartRequired, hubv1.ConditionWaitingForLease,
 		},
-		Hooks: resource.Hooks{
-			AlwaysQualified: true, HiddenFields: []string{"config"}, DeleteFlags: []string{"if-generation", "idempotency-key"},
-			ListsDeleted: true, Normalize: normalizeStream, EncodeSpec: encodeConfig, Describe: a.describeStream,
+		Manifests: streamManifests,
+		Columns: []meta.Column{
+			nodeColumn, nameColumn,
+			{Name: "DESIRED", JSONPath: "{.spec.state}"},
+			{Name: "OBSERVED", JSONPath: "{.status.state}"},
+			{Name: "CONVERGENCE", JSONPath: "{.status.summary}"},
+			{Name: "CONFIG", JSONPath: "{.status.configSummary}"},
+			{Name: "GEN", JSONPath: "{.metadata.generation}"},
+			sinceColumn,
+			{Name: "OPERATION", JSONPath: "{.status.operation}", Wide: true},
+			{Name: "FAILURE", JSONPath: "{.status.failure.message}"},
 		},
+		AlwaysQualified: true, HiddenFields: []string{"config"}, DeleteFlags: []string{"if-generation", "idempotency-key"},
+		ListsDeleted: true, Normalize: normalizeStream, EncodeSpec: encodeConfig, Describe: a.describeStream,
 		ListsAcrossParents: true,
 		Type:               reflect.TypeFor[meta.Resource[streamSpec, streamStatus]](),
 		Open: func(c *client.Client, node string) resource.Collection {

@@ -31,14 +31,12 @@ type variableSpec struct {
 
 func variableKind() *resource.Kind {
 	return &resource.Kind{
-		APIResource: meta.APIResource{
-			Kind: "Variable", Singular: "variable", Plural: "variables", ShortNames: []string{"var", "vars"},
-			Description: "A value in a node's configuration that its streams use as ${NAME}. It is ready when its node is. Change it with 'freehold set variable'.",
-			Parent:      "Node", ParentLabel: hubv1.LabelNode,
-			Verbs:   []meta.Verb{meta.VerbList, meta.VerbGet},
-			Columns: []meta.Column{nodeColumn, nameColumn, {Name: "VALUE", JSONPath: "{.spec.value}"}},
-		},
-		Hooks:              resource.Hooks{Footnote: "For those set with --selector or --all-nodes:  freehold get fleet-variables\n"},
+		Kind: "Variable", Singular: "variable", Plural: "variables", ShortNames: []string{"var", "vars"},
+		Description: "A value in a node's configuration that its streams use as ${NAME}. It is ready when its node is. Change it with 'freehold set variable'.",
+		Parent:      "Node", ParentLabel: hubv1.LabelNode,
+		Verbs:              []meta.Verb{meta.VerbList, meta.VerbGet},
+		Columns:            []meta.Column{nodeColumn, nameColumn, {Name: "VALUE", JSONPath: "{.spec.value}"}},
+		Footnote:           "For those set with --selector or --all-nodes:  freehold get fleet-variables\n",
 		ListsAcrossParents: true,
 		Type:               reflect.TypeFor[meta.Resource[variableSpec, resource.Status]](),
 		Open: func(c *client.Client, node string) resource.Collection {

@@ -3,12 +3,10 @@ package resource
 import (
 	"slices"
 	"testing"
-
-	"freehold.dev/freehold/api/meta"
 )
 
 func TestDistinctKeepsMachinesThatShareADisplayName(t *testing.T) {
-	machines := &Kind{APIResource: meta.APIResource{Singular: "machine", Path: "/api/v1/machines"}}
+	machines := &Kind{Singular: "machine", Path: "/api/v1/machines"}
 	prod := Target{Kind: machines, Name: "7f9c", displayName: "workers-0"}
 	staging := Target{Kind: machines, Name: "02ab", displayName: "workers-0"}
 	want := []Target{prod, staging}

@@ -96,7 +96,7 @@ func (c *Creator) Preview(ctx context.Context, t Target, object any) error {
 
 // NewManifest returns the manifest of a new object. It panics if spec cannot be marshaled.
 func NewManifest(kind, parent string, m meta.Metadata, spec any) meta.Manifest {
-	return meta.Manifest{ObjectReference: meta.ObjectReference{Kind: kind, Parent: parent, Name: m.Name}, Labels: m.Labels, Spec: mustJSON(spec)}
+	return meta.Manifest{Kind: kind, Parent: parent, Name: m.Name, Labels: m.Labels, Spec: mustJSON(spec)}
 }
 
 // CreateAll creates all of objects or none, and prints the result. It honors --dry-run and -o.

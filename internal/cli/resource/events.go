@@ -153,7 +153,7 @@ func (o *eventsOptions) excludes(e meta.ObjectEvent) bool {
 func (o *eventsOptions) involved(e meta.ObjectEvent) Target {
 	object := e.InvolvedObject
 	// The server may have gained the kind during a watch.
-	kind := &Kind{APIResource: meta.APIResource{Singular: object.Kind}}
+	kind := &Kind{Singular: object.Kind}
 	if i := slices.IndexFunc(o.kinds, func(k *Kind) bool { return k.Kind == object.Kind }); i >= 0 {
 		kind = o.kinds[i]
 	}

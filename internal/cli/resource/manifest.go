@@ -225,7 +225,7 @@ func (r *Registry) parseObject(ctx context.Context, source string, top map[strin
 	if err != nil {
 		return nil, err
 	}
-	m := &manifest{Target: Target{Kind: k}, spec: json.RawMessage("{}")}
+	m := &manifest{Kind: k, spec: json.RawMessage("{}")}
 	if k.scoped() {
 		for _, alias := range k.parent.ShortNames {
 			if top[alias] != nil && top[k.parent.Singular] == nil {

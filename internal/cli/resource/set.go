@@ -233,11 +233,9 @@ func (m *manifest) item() meta.ManifestItem {
 	nullKeys := func(values map[string]*string) []string {
 		return slices.DeleteFunc(slices.Sorted(maps.Keys(values)), func(key string) bool { return values[key] != nil })
 	}
-	item := meta.ManifestItem{RemoveLabels: nullKeys(m.labels), RemoveAnnotations: nullKeys(m.annotations)}
-	item.Manifest = meta.Manifest{
-		ObjectReference: meta.ObjectReference{Kind: m.Kind.Kind, Parent: m.Parent, Name: m.Name},
-		Labels:          mergeMap(nil, m.labels), Annotations: mergeMap(nil, m.annotations), Spec: m.spec,
-	}
+	item := meta.ManifestItem{RemoveLabels: nullKeys(m.labels), RemoveAnnotations: nullKeys(m.annotations),
+		Kind: m.Kind.Kind, Parent: m.Parent, Name: m.Name,
+		Labels: mergeMap(nil, m.labels), Annotations: mergeMap(nil, m.annotations), Spec: m.spec}
 	if m.Kind.EncodeSpec != nil {
 		item.Spec = m.Kind.EncodeSpec(m.spec)
 	}

@@ -47,7 +47,7 @@ func (s *service) bootMedia(ctx context.Context, in *bootMediaInput) (*bootMedia
 		return nil, rest.NotFound("tenant %q has no node group %q", in.Name, resource.Truncate(in.NodeGroup))
 	}
 	if g == nil {
-		g = &cloud.NodeGroup{Metadata: store.Metadata{Labels: map[string]string{cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}}}
+		g = &cloud.NodeGroup{Labels: map[string]string{cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}}
 	}
 	policy, err := talos.InstallPolicyOf(t.tenant, t.patches, g)
 	if err != nil {

@@ -79,8 +79,8 @@ func newFixture(t testing.TB, options ...func(*fixtureConfig)) *fixture {
 	p := &fixture{Server: server, t: t, store: st, secrets: &fakeSecrets{applied: map[string]*talos.Secrets{}}, rest: restAPI, handler: mux}
 	modules := provider.Default()
 	config := fixtureConfig{
-		Config: api.Config{Store: st, Secrets: p.secrets, Caller: identityapi.Caller},
-		Rules:  cloud.Rules{Talos: api.TalosRules{}, Providers: modules},
+		Store: st, Secrets: p.secrets, Caller: identityapi.Caller,
+		Rules: cloud.Rules{Talos: api.TalosRules{}, Providers: modules},
 	}
 	for _, o := range options {
 		o(&config)

@@ -84,8 +84,8 @@ func putApply(tx store.Tx, rec *Record, a cloudv1.Apply) error {
 	obj, err := cloud.Applies.Get(tx, name)
 	if errors.Is(err, store.ErrNotFound) {
 		return cloud.Applies.Create(tx, &store.Resource[struct{}, cloudv1.Apply]{
-			Metadata: store.Metadata{Name: name, Labels: map[string]string{cloudv1.LabelTenant: rec.Tenant}},
-			Status:   a,
+			Name: name, Labels: map[string]string{cloudv1.LabelTenant: rec.Tenant},
+			Status: a,
 		})
 	}
 	if err != nil {

@@ -50,8 +50,8 @@ func (d *fixture) restart() {
 // newBubbleFixture returns a fixture without a listener, for tests that start no runs.
 func newBubbleFixture(t *testing.T) *fixture {
 	d := &fixture{T: t, tenant: &cloud.Tenant{}, Service: &Service{
-		Config: Config{Store: testkit.Store(t, cloud.Kinds()...), Dir: t.TempDir(), Now: time.Now, Wake: func(string) {}},
-		ctx:    t.Context(), active: map[string]bool{}, expiry: map[string]*time.Timer{},
+		Store: testkit.Store(t, cloud.Kinds()...), Dir: t.TempDir(), Now: time.Now, Wake: func(string) {},
+		ctx: t.Context(), active: map[string]bool{}, expiry: map[string]*time.Timer{},
 	}}
 	d.tenant.Name = "prod"
 	d.update(func(tx store.Tx, _ *Record) error { return cloud.Tenants.Create(tx, d.tenant) })

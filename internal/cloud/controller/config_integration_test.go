@@ -37,7 +37,7 @@ func TestPanicShowsInCondition(t *testing.T) {
 		r.until("prod is active", r.settled("prod", 1))
 		// Both lack the dependencies that they are about to use.
 		for condition, broken := range map[string]reconcile.Reconciler{
-			cloudv1.ConditionApplied: &tenantReconciler{Config: Config{Store: r.store}},
+			cloudv1.ConditionApplied: &tenantReconciler{Store: r.store},
 			meta.ConditionReady:      &status.Reconciler{Store: r.store},
 		} {
 			if _, err := broken.Reconcile(r.Context(), "prod"); panics.From(err) == nil {

@@ -98,7 +98,7 @@ func (h *history) scaleAfterPreview(group string, count int) {
 	groups.Snapshot = nil
 	synctest.Wait()
 	for _, dryRun := range []bool{true, false} {
-		request := resource.Request{Ref: resource.Ref{Parent: "prod", Name: group}, DryRun: dryRun}
+		request := resource.Request{Parent: "prod", Name: group, DryRun: dryRun}
 		g := groups.Render(h.snapshot("prod").Group(group))
 		g.Spec.Count = count
 		result, err := groups.Update(h.Context(), h.store, request, &g)
@@ -133,7 +133,7 @@ func (h *history) deleteMachine(m *cloud.Machine, force bool) bool {
 	}
 	synctest.Wait()
 	for _, dryRun := range []bool{true, false} {
-		request := resource.Request{Ref: resource.Ref{Parent: "prod", Name: m.Name}, DryRun: dryRun, Flags: map[string]bool{resource.FlagForce: force}}
+		request := resource.Request{Parent: "prod", Name: m.Name, DryRun: dryRun, Flags: map[string]bool{resource.FlagForce: force}}
 		result, err := cloudapi.Machines(cloud.Rules{}, nil).Delete(h.Context(), h.store, request)
 		if errors.As(err, new(*rest.Problem)) || errors.Is(err, store.ErrNotFound) {
 			return false

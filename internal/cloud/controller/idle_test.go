@@ -30,7 +30,7 @@ func TestIdleTenantsAreNotReconciled(t *testing.T) {
 		runControllers(t, applier.manager, controllers...)
 		r := &env{T: t, store: fixture.store, sim: fixture.sim, timeout: virtualTimeout}
 		r.update(func(tx store.Tx) error {
-			return cloud.Tenants.Create(tx, &cloud.Tenant{Metadata: store.Metadata{Name: "no-groups"}})
+			return cloud.Tenants.Create(tx, &cloud.Tenant{Name: "no-groups"})
 		})
 		r.createTenant("empty-groups", 0, 0)
 		r.createTenant("starved", 1, 0)

@@ -36,7 +36,7 @@ type Revision struct {
 }
 
 func (o Observer) newRevision() *Revision {
-	r := &Revision{observer: o, Plan: Plan{Tenant: new(*o.Stored.Tenant), Patches: o.Stored.Patches, secrets: o.Secrets}}
+	r := &Revision{observer: o, Tenant: new(*o.Stored.Tenant), Patches: o.Stored.Patches, secrets: o.Secrets}
 	for _, stored := range o.Stored.Groups {
 		g := new(*stored)
 		g.Annotations = maps.Clone(g.Annotations)

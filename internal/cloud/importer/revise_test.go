@@ -47,7 +47,7 @@ func observedCluster(t *testing.T) *Cluster {
 	}
 	p := must(newPlan("home", nodes))
 	s := &cluster.Snapshot{Tenant: p.Tenant, Groups: p.Groups, Patches: p.Patches, Apply: &apply.Record{}}
-	c := &Cluster{Observer: Observer{Stored: s, Secrets: p.secrets, Modules: provider.Default()}, running: map[string]*node{}}
+	c := &Cluster{Stored: s, Secrets: p.secrets, Modules: provider.Default(), running: map[string]*node{}}
 	c.Rules = cloud.Rules{Talos: testRules{}, Providers: c.Modules}
 	for _, m := range p.Machines {
 		s.Machines = append(s.Machines, m.Machine)

@@ -3,6 +3,7 @@ package provider
 import (
 	"encoding/json"
 	"fmt"
+	"maps"
 	"strings"
 	"testing"
 
@@ -108,9 +109,7 @@ func configuration(t *testing.T, m Provisioner, groups []Group) []byte {
 				if (*into)[kind] == nil {
 					(*into)[kind] = map[string]any{}
 				}
-				for name, body := range named {
-					(*into)[kind][name] = body
-				}
+				maps.Copy((*into)[kind], named)
 			}
 		}
 		imports = append(imports, f.Imports...)

@@ -90,11 +90,11 @@ func VersionOf(image string) string {
 }
 
 func cutTag(image string) (name, tag string, ok bool) {
-	i := strings.LastIndex(image, ":")
-	if i < 0 || strings.Contains(image[i:], "/") {
+	name, tag, ok = strings.CutLast(image, ":")
+	if !ok || strings.Contains(tag, "/") {
 		return image, "", false
 	}
-	return image[:i], image[i+1:], true
+	return name, tag, true
 }
 
 // SameVersion reports whether two versions are equal, ignoring build metadata.

@@ -100,13 +100,13 @@ func (e *Env) Start(controllers ...cloudprovider.Controller) (stop func()) {
 func (e *Env) AddTenant(name string, api *API) *cloud.Tenant {
 	e.t.Helper()
 	e.targets.Store(name, api.target)
-	tenant := &cloud.Tenant{Metadata: store.Metadata{Name: name}, Status: cloudv1.TenantStatus{APIReady: true}}
-	group := &cloud.NodeGroup{Metadata: store.Metadata{Name: cloud.SubName(name, "workers")}, Spec: cloudv1.NodeGroupSpec{ProviderClass: cloud.ClassAtlas}}
+	tenant := &cloud.Tenant{Name: name, Status: cloudv1.TenantStatus{APIReady: true}}
+	group := &cloud.NodeGroup{Name: cloud.SubName(name, "workers"), Spec: cloudv1.NodeGroupSpec{ProviderClass: cloud.ClassAtlas}}
 	e.Update(func(tx store.Tx) error { return cloud.Tenants.Create(tx, tenant) })
 	e.Update(func(tx store.Tx) error { return cloud.NodeGroups.Create(tx, group) })
 	for _, n := range []string{"1", "2"} {
 		node := name + "-" + n
-		m := &cloud.Machine{Metadata: store.Metadata{Name: node, Labels: workerLabels(name)}}
+		m := &cloud.Machine{Name: node, Labels: workerLabels(name)}
 		m.Spec.ManagementAddress = e.createVM(tenant, node, "h"+n).String()
 		m.Status.Network.Hostname = node
 		e.Update(func(tx store.Tx) error { return cloud.Machines.Create(tx, m) })

@@ -97,7 +97,7 @@ func (p *pass) create(ctx context.Context, service *corev1.Service, spec atlasv1
 			return err
 		}
 		annotations := map[string]string{annotationService: keyOf(service)}
-		lb = &atlas.LoadBalancer{Metadata: store.Metadata{Name: p.nameFor(service), Labels: p.Labels(), Annotations: annotations}, Spec: spec}
+		lb = &atlas.LoadBalancer{Name: p.nameFor(service), Labels: p.Labels(), Annotations: annotations, Spec: spec}
 		lb.Spec.AddressPool = pool.Name
 		return loadbalancers.Create(tx, lb)
 	})

@@ -198,7 +198,7 @@ func (d *driver) DeleteVolume(ctx context.Context, req *csi.DeleteVolumeRequest)
 	case v.Status.VirtualMachine != "":
 		return nil, status.Errorf(codes.Unavailable, "waiting for volume %s to be detached", v.Name)
 	}
-	deleted, err := d.Volumes.Delete(ctx, d.pass.Store, resource.Request{Ref: resource.Ref{Name: v.Name}, ResourceVersion: v.Revision})
+	deleted, err := d.Volumes.Delete(ctx, d.pass.Store, resource.Request{Name: v.Name, ResourceVersion: v.Revision})
 	if err != nil {
 		return nil, writeError("delete volume "+v.Name, err)
 	}
@@ -237,7 +237,7 @@ func (d *driver) ControllerExpandVolume(ctx context.Context, req *csi.Controller
 func update[S, T any](ctx context.Context, db store.Store, kind *resource.Definition[S, T], obj *store.Resource[S, T], spec S) error {
 	in := kind.Render(obj)
 	in.Spec = spec
-	updated, err := kind.Update(ctx, db, resource.Request{Ref: resource.Ref{Name: obj.Name}}, &in)
+	updated, err := kind.Update(ctx, db, resource.Request{Name: obj.Name}, &in)
 	if err == nil {
 		*obj = *updated.Stored
 	}

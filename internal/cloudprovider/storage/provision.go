@@ -13,7 +13,6 @@ import (
 	corev1 "k8s.io/api/core/v1"
 	storagev1 "k8s.io/api/storage/v1"
 	"k8s.io/apimachinery/pkg/api/resource"
-	metav1 "k8s.io/apimachinery/pkg/apis/meta/v1"
 	"k8s.io/utils/ptr"
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
@@ -84,10 +83,8 @@ func checkClaim(claim *corev1.PersistentVolumeClaim, class *storagev1.StorageCla
 // the VMs of all hosts, because a volume follows its pod, and excludes only other machines.
 func newPV(name string, claim *corev1.PersistentVolumeClaim, class *storagev1.StorageClass) *corev1.PersistentVolume {
 	pv := &corev1.PersistentVolume{
-		TypeMeta: metav1.TypeMeta{APIVersion: pvs.APIVersion, Kind: pvs.Kind},
-		ObjectMeta: metav1.ObjectMeta{
-			Name: name, Annotations: map[string]string{annotationProvisionedBy: cloudv1.CSIDriver}, Finalizers: []string{finalizer},
-		},
+		APIVersion: pvs.APIVersion, Kind: pvs.Kind,
+		Name: name, Annotations: map[string]string{annotationProvisionedBy: cloudv1.CSIDriver}, Finalizers: []string{finalizer},
 		Spec: corev1.PersistentVolumeSpec{
 			AccessModes: claim.Spec.AccessModes, VolumeMode: claim.Spec.VolumeMode, StorageClassName: class.Name, MountOptions: class.MountOptions,
 			PersistentVolumeReclaimPolicy: ptr.Deref(class.ReclaimPolicy, corev1.PersistentVolumeReclaimDelete),

@@ -111,7 +111,7 @@ func TestStorageClassSelectsPool(t *testing.T) {
 		s.api.AwaitEvent("data", "refused")
 		s.awaitCondition(cloudv1.ReasonNeedsAttention, "spec.storagePool")
 		s.Update(func(tx store.Tx) error {
-			return atlas.StoragePools.Create(tx, &atlas.StoragePool{Metadata: store.Metadata{Name: "ceph"}, Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}})
+			return atlas.StoragePools.Create(tx, &atlas.StoragePool{Name: "ceph", Spec: atlasv1.StoragePoolSpec{Driver: atlasv1.DriverCeph}})
 		})
 		if pool := s.volume(s.provisioned("data")).Spec.StoragePool; pool != "ceph" {
 			t.Errorf("the volume is in the pool %q", pool)
@@ -216,7 +216,7 @@ func TestVolumeOutlivesItsMachine(t *testing.T) {
 		s.Host("h1").SetDown(false)
 
 		// A successor on the other host takes the Node's name.
-		_, err := s.config.VMs.Delete(t.Context(), s.Store, resource.Request{Ref: resource.Ref{Name: "prod-1"}})
+		_, err := s.config.VMs.Delete(t.Context(), s.Store, resource.Request{Name: "prod-1"})
 		pathtest.Must(t, err)
 		successor := atlastest.Get(s.Region, cloud.Machines, "prod-2").Spec
 		atlastest.Edit(s.Region, cloud.Machines, "prod-1", func(m *cloud.Machine) { m.Spec = successor })
@@ -273,7 +273,7 @@ func TestVolumeDoesNotWaitForAbandonedVM(t *testing.T) {
 
 		// The forced removal of its machine leaves the VM until its host returns.
 		atlastest.Edit(s.Region, atlas.VMs, "prod-2", func(vm *atlas.VM) { vm.Labels[atlasv1.LabelOwner] = "abandoned" })
-		_, err := s.config.VMs.Delete(t.Context(), s.Store, resource.Request{Ref: resource.Ref{Name: "prod-2"}})
+		_, err := s.config.VMs.Delete(t.Context(), s.Store, resource.Request{Name: "prod-2"})
 		pathtest.Must(t, err)
 		s.api.Delete(attachmentPath + "prod-2")
 		s.attach(pv, "prod-1")
@@ -367,7 +367,7 @@ func TestDeletedTenantLeavesItsVolumes(t *testing.T) {
 		pv := s.bound("data")
 		guarded := volumes.Definition()
 		Guard(guarded)
-		deletion := resource.Request{Ref: resource.Ref{Name: idOf(pv)}}
+		deletion := resource.Request{Name: idOf(pv)}
 		if _, err := guarded.Delete(t.Context(), s.Store, deletion); err == nil || !strings.Contains(err.Error(), "default/data") {
 			t.Errorf("deleting a claimed volume: %v", err)
 		}

@@ -21,9 +21,9 @@ func (fx *fixture) nodeToken(uses int) string {
 	secret, hash := ledger.NewNodeToken()
 	fx.update(func(tx store.Tx) error {
 		return hub.NodeTokens.Create(tx, &store.Resource[hubv1.NodeTokenSpec, hubv1.NodeTokenStatus]{
-			Metadata: store.Metadata{Name: "berlin", Labels: map[string]string{"zone": "berlin"}},
-			Spec:     hubv1.NodeTokenSpec{MaxUses: uses, ExpiresAt: fx.clock.Now().Add(time.Hour)},
-			Status:   hubv1.NodeTokenStatus{Token: hash},
+			Name: "berlin", Labels: map[string]string{"zone": "berlin"},
+			Spec:   hubv1.NodeTokenSpec{MaxUses: uses, ExpiresAt: fx.clock.Now().Add(time.Hour)},
+			Status: hubv1.NodeTokenStatus{Token: hash},
 		})
 	})
 	return secret

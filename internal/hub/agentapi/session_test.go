@@ -229,7 +229,7 @@ func TestOperatorAndNodeTokensAreDistinct(t *testing.T) {
 	if _, err := users.Bootstrap(t.Context(), "correct horse battery"); err != nil {
 		t.Fatal(err)
 	}
-	created, err := users.CreateToken(t.Context(), resource.Request{Ref: resource.Ref{Parent: "admin"}}, identityv1.APIToken{})
+	created, err := users.CreateToken(t.Context(), resource.Request{Parent: "admin"}, identityv1.APIToken{})
 	if err != nil {
 		t.Fatal(err)
 	}

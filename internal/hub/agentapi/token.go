@@ -72,8 +72,8 @@ func (t *tokens) sign(c claims, key []byte, audience string, ttl time.Duration) 
 }
 
 func (t *tokens) newSession(node, uid, credential string, boot hub.Boot) (agentv1.Session, error) {
-	c := claims{NodeUID: uid, Credential: credential, BootID: boot.ID, BootSeq: boot.Seq}
-	c.Subject = node
+	c := claims{NodeUID: uid, Credential: credential, BootID: boot.ID, BootSeq: boot.Seq,
+		Subject: node}
 	text, expires, err := t.sign(c, t.key, audienceSession, hub.SessionTTL)
 	if err != nil {
 		return agentv1.Session{}, err
@@ -82,8 +82,8 @@ func (t *tokens) newSession(node, uid, credential string, boot hub.Boot) (agentv
 }
 
 func (t *tokens) newRefresh(node, uid, credential string) (string, error) {
-	c := claims{NodeUID: uid, Credential: credential}
-	c.Subject = node
+	c := claims{NodeUID: uid, Credential: credential,
+		Subject: node}
 	text, _, err := t.sign(c, t.refreshKey, audienceRefresh, refreshTTL)
 	return text, err
 }

@@ -73,7 +73,7 @@ func (s *service) metrics(ctx context.Context, in *StreamPath) (*metricsOutput, 
 	if _, err := s.stream(ctx, in); err != nil {
 		return nil, err
 	}
-	out := hubv1.StreamMetrics{NodeID: in.Node, StreamID: in.Stream, Metrics: hubv1.Metrics{LagMessages: -1}}
+	out := hubv1.StreamMetrics{NodeID: in.Node, StreamID: in.Stream, LagMessages: -1}
 	if m, ok := s.Live.Metrics(in.Node, in.Stream); ok {
 		at := m.ReportedAt.UTC()
 		out.ReportedAt, out.Metrics = &at, m.Counters

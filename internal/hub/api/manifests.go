@@ -184,7 +184,7 @@ func noteCredentials(e *resource.Export) {
 }
 
 func declared(m *store.Metadata, labels map[string]string, spec any, deleting bool) (d *resource.Declared, err error) {
-	d = &resource.Declared{Manifest: meta.Manifest{Labels: labels, Annotations: wireAnnotations(m)}, Deleting: deleting}
+	d = &resource.Declared{Labels: labels, Annotations: wireAnnotations(m), Deleting: deleting}
 	d.Spec, err = json.Marshal(spec)
 	return d, err
 }

@@ -61,9 +61,7 @@ func newEntry(kind hubv1.ValueKind, v *storedValue) (*entry, error) {
 		keys[r.Key()] = true
 	}
 	return &entry{
-		ValueInfo: agentv1.ValueInfo{
-			ValueKey: agentv1.ValueKey{Kind: kind, Name: v.Spec.Name}, Object: v.Name, Version: v.Status.Version, SetAt: v.Status.SetAt,
-		},
+		Kind: kind, Name: v.Spec.Name, Object: v.Name, Version: v.Status.Version, SetAt: v.Status.SetAt,
 		selector: selector, priority: v.Spec.Priority, specificity: len(keys), createdAt: v.CreatedAt, unverified: v.Status.Unverified,
 	}, nil
 }

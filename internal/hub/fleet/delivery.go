@@ -150,7 +150,7 @@ func (v *Values) load(r store.Reader, n *hub.Node) (*nodeState, error) {
 	}
 	record, err := hub.NodeHoldings.Get(r, n.UID)
 	if errors.Is(err, store.ErrNotFound) {
-		record = &store.Resource[struct{}, hub.Holdings]{Metadata: store.Metadata{Name: n.UID}}
+		record = &store.Resource[struct{}, hub.Holdings]{Name: n.UID}
 	} else if err != nil {
 		return nil, fmt.Errorf("read which values node %q has: %w", n.Name, err)
 	}

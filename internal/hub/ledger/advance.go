@@ -24,8 +24,7 @@ type Step struct {
 // Next returns the next step for a node. It returns the zero Step if the node does not exist.
 func (l *Ledger) Next(r store.Reader, node string) (Step, error) {
 	nt, err := l.beginByID(r, node)
-	var gone *hub.NotFoundError
-	if errors.As(err, &gone) {
+	if _, ok := errors.AsType[*hub.NotFoundError](err); ok {
 		return Step{}, nil
 	}
 	if err != nil {

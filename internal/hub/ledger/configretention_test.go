@@ -60,7 +60,7 @@ func TestUnusedConfigsExpire(t *testing.T) {
 	}
 	planned := fx.publish(hubv1.EngineProcess, "command: planned")
 	fx.update(func(tx store.Tx) error {
-		return hub.Rollouts.Create(tx, &hub.Rollout{Metadata: store.Metadata{Name: "r"}, Spec: hubv1.RolloutSpec{ConfigVersion: planned}})
+		return hub.Rollouts.Create(tx, &hub.Rollout{Name: "r", Spec: hubv1.RolloutSpec{ConfigVersion: planned}})
 	})
 	sameContent := fx.publish(hubv1.EngineBenthos, "command: planned")
 	all := append([]string{healthy, planned, sameContent}, recent...)

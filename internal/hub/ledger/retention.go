@@ -2,6 +2,7 @@ package ledger
 
 import (
 	"errors"
+	"slices"
 	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
@@ -96,8 +97,8 @@ func (s *sweep) fromOldest(q store.Query, keep int, visit func(*hub.Operation) (
 		if err != nil {
 			return err
 		}
-		for i := len(got) - 1; i >= 0; i-- {
-			if more, err := visit(got[i]); err != nil || !more {
+		for _, g := range slices.Backward(got) {
+			if more, err := visit(g); err != nil || !more {
 				return err
 			}
 		}

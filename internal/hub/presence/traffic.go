@@ -143,10 +143,9 @@ func profile(periods []flowPeriod) hub.TrafficProfile {
 	if silence > 0 && periods[0].seconds > coarseSeconds {
 		gap = max(gap, coarseSeconds) // pauses like this one may be normal
 	}
-	out := hub.TrafficProfile{GapSeconds: float64(max(gap, silence)), FlowFigures: hubv1.FlowFigures{
+	out := hub.TrafficProfile{GapSeconds: float64(max(gap, silence)),
 		Seconds:  float64(sum.seconds),
-		Received: int64(sum.received), Delivered: int64(sum.delivered), Filtered: int64(sum.filtered), Failed: int64(sum.failed),
-	}}
+		Received: int64(sum.received), Delivered: int64(sum.delivered), Filtered: int64(sum.filtered), Failed: int64(sum.failed)}
 	mean := sum.received / max(sum.seconds, 1)
 	stopped := silence >= minPeriodSeconds && silence > 2*gap && silence*mean >= fewMessages
 	if !stopped && sum.received > 1 {

@@ -247,7 +247,7 @@ func TestAcceptPausesRolloutThatWouldUndoIt(t *testing.T) {
 	} {
 		t.Run(name, func(t *testing.T) {
 			fx := newFixture(t)
-			r := &hub.Rollout{Metadata: store.Metadata{Name: "r"}}
+			r := &hub.Rollout{Name: "r"}
 			r.Spec = hubv1.RolloutSpec{Stream: orders, ConfigVersion: test.version, State: hubv1.RolloutStateRunning}
 			r.Status.Failure = test.failure
 			fx.update(func(tx store.Tx) error { return hub.Rollouts.Create(tx, r) })

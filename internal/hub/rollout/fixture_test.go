@@ -140,7 +140,7 @@ func (fx *fixture) change(f func(store.Tx) error) {
 // create declares a rollout of all nodes with one canary, which edits may change.
 func (fx *fixture) create(name, version string, edits ...func(*hubv1.RolloutSpec)) {
 	fx.t.Helper()
-	r := &hub.Rollout{Metadata: store.Metadata{Name: name}, Spec: hubv1.RolloutSpec{
+	r := &hub.Rollout{Name: name, Spec: hubv1.RolloutSpec{
 		Stream: stream, ConfigVersion: version, Canary: "1", MaxUnavailable: "100%", State: hubv1.RolloutStateRunning,
 		SoakSeconds: new(int(soak.Seconds())), ProgressDeadlineSeconds: 600,
 	}}

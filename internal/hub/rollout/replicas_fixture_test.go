@@ -133,7 +133,7 @@ func (c *cluster) startServer(keeper *lease.Keeper) {
 	}
 	c.must(controller.Add(manager))
 	// This controller expires the attempts that a node has lost, so that they are repeated.
-	intents := &hubcontroller.Intents{Config: hubcontroller.Config{Store: c.store, Ledger: c.ledger, Presence: c.live, Logger: log, Now: time.Now}}
+	intents := &hubcontroller.Intents{Store: c.store, Ledger: c.ledger, Presence: c.live, Logger: log, Now: time.Now}
 	c.must(manager.Add(intents.Controller()))
 	c.stop, c.down = testkit.Run(c.t, manager.Run), false
 }

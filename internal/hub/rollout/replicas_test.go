@@ -450,7 +450,7 @@ func TestReplicasSpread(t *testing.T) {
 		for _, name := range []string{"x", "y"} {
 			spec.Stream = name
 			c.update(func(tx store.Tx) error {
-				return hub.Rollouts.Create(tx, &hub.Rollout{Metadata: store.Metadata{Name: name}, Spec: spec})
+				return hub.Rollouts.Create(tx, &hub.Rollout{Name: name, Spec: spec})
 			})
 		}
 		c.run(2)

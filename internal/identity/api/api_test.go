@@ -187,9 +187,7 @@ func TestCookiesNeedTheSameOriginToWrite(t *testing.T) {
 		"basic authorization": {map[string]string{"Authorization": "Basic YWRtaW46cHctYWRtaW4=", "Sec-Fetch-Site": "same-origin"}, 401},
 	} {
 		header := map[string]string{"Cookie": cookie}
-		for k, v := range c.header {
-			header[k] = v
-		}
+		maps.Copy(header, c.header)
 		if r := f.do(call{method: "POST", path: "/api/v1/users", body: body, header: header}); r.StatusCode != c.status {
 			t.Errorf("%s: %d", name, r.StatusCode)
 		}

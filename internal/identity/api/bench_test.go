@@ -54,7 +54,7 @@ func BenchmarkAuthenticatedCreates(b *testing.B) {
 	type tenantBody struct{ Body cloudv1.Tenant }
 	rest.Register(r, rest.Operation{Method: "POST", Path: "/api/v1/tenants", ID: "create-tenant", Access: rest.Edit, Status: 201},
 		func(ctx context.Context, in *tenantBody) (*tenantBody, error) {
-			t := &cloud.Tenant{Metadata: store.Metadata{Name: in.Body.Metadata.Name, Labels: in.Body.Metadata.Labels, Annotations: in.Body.Metadata.Annotations}, Spec: in.Body.Spec}
+			t := &cloud.Tenant{Name: in.Body.Metadata.Name, Labels: in.Body.Metadata.Labels, Annotations: in.Body.Metadata.Annotations, Spec: in.Body.Spec}
 			if err := s.Update(ctx, func(tx store.Tx) error { return cloud.Tenants.Create(tx, t) }); err != nil {
 				return nil, err
 			}

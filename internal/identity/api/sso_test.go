@@ -389,7 +389,7 @@ func TestSSONameIsNotAnIdentity(t *testing.T) {
 	f.wantUser(f.session(member("ada", "ops").with("preferred_username", "countess")), "ada", "admin")
 
 	namesake, err := f.svc.LoginAccount(t.Context(), identity.Account{
-		SSOAccount: identityv1.SSOAccount{Issuer: "https://other.example", Subject: "ada", Username: "ada"}, Role: identity.RoleView,
+		Issuer: "https://other.example", Subject: "ada", Username: "ada", Role: identity.RoleView,
 	})
 	if err != nil || namesake.User == "ada" {
 		t.Errorf("the same subject at another issuer logged in as %+v, %v", namesake, err)

@@ -69,7 +69,7 @@ func (a *API) registerTokens(api *rest.API) {
 }
 
 func (a *API) createToken(ctx context.Context, user string, in *TokenInput) (*createTokenOutput, error) {
-	token, err := a.service.CreateToken(ctx, resource.Request{Ref: resource.Ref{Parent: user}, DryRun: in.DryRun}, in.Body)
+	token, err := a.service.CreateToken(ctx, resource.Request{Parent: user, DryRun: in.DryRun}, in.Body)
 	if err != nil {
 		return nil, err
 	}
@@ -104,6 +104,6 @@ func (a *API) getOwnToken(ctx context.Context, in *getTokenInput) (*tokenOutput,
 }
 
 func (a *API) revokeOwnToken(ctx context.Context, in *revokeTokenInput) (*tokenOutput, error) {
-	token, err := a.service.RevokeToken(ctx, resource.Request{Ref: resource.Ref{Parent: Caller(ctx), Name: in.Name}, DryRun: in.DryRun})
+	token, err := a.service.RevokeToken(ctx, resource.Request{Parent: Caller(ctx), Name: in.Name, DryRun: in.DryRun})
 	return &tokenOutput{Body: token}, err
 }

@@ -93,9 +93,9 @@ func parseURL(text string) (*url.URL, error) {
 func (c Config) roles() (map[string]identity.Role, error) {
 	roles := map[string]identity.Role{}
 	for _, pair := range c.Roles {
-		i := strings.LastIndex(pair, "=") // an LDAP name contains equals signs
-		group := strings.TrimSpace(pair[:max(i, 0)])
-		role := identity.Role(strings.TrimSpace(pair[i+1:]))
+		group, roleName, _ := strings.CutLast(pair, "=") // an LDAP name contains equals signs
+		group = strings.TrimSpace(group)
+		role := identity.Role(strings.TrimSpace(roleName))
 		if group == "" || !role.Valid() {
 			return nil, fmt.Errorf("--oidc-roles: %q is not GROUP=view, GROUP=edit or GROUP=admin", pair)
 		}

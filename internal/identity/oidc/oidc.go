@@ -98,8 +98,8 @@ func (p *Provider) Start(ctx context.Context, request identityv1.SSOStart) (auth
 	if err != nil {
 		return "", "", err
 	}
-	f := flow{Request: request, State: rand.Text(), Nonce: rand.Text(), Verifier: oauth2.GenerateVerifier()}
-	f.ExpiresAt = jwt.NewNumericDate(p.now().Add(FlowTTL))
+	f := flow{Request: request, State: rand.Text(), Nonce: rand.Text(), Verifier: oauth2.GenerateVerifier(),
+		ExpiresAt: jwt.NewNumericDate(p.now().Add(FlowTTL))}
 	ticket, err = jwt.NewWithClaims(jwt.SigningMethodHS256, f).SignedString(p.key)
 	return client.AuthCodeURL(f.State, gooidc.Nonce(f.Nonce), oauth2.S256ChallengeOption(f.Verifier)), ticket, err
 }
@@ -213,7 +213,7 @@ func (p *Provider) exchange(ctx context.Context, provider *gooidc.Provider, clie
 }
 
 func (p *Provider) account(c claims) (identity.Account, error) {
-	account := identity.Account{SSOAccount: identityv1.SSOAccount{Issuer: p.config.Issuer, Subject: c.text("sub")}}
+	account := identity.Account{Issuer: p.config.Issuer, Subject: c.text("sub")}
 	name := cmp.Or(c.text("preferred_username"), c.text("email"), account.Subject)
 	if claim := p.config.UsernameClaim; claim != "" {
 		if c.text(claim) == "" {

@@ -49,7 +49,7 @@ func (c Client) List(ctx context.Context, namespace string) ([]Image, error) {
 	}
 	for _, name := range names {
 		if !slices.ContainsFunc(images, func(image Image) bool { return image.Image == name }) {
-			images = append(images, Image{Ref: Ref{Image: name}, Unreadable: true})
+			images = append(images, Image{Image: name, Unreadable: true})
 		}
 	}
 	for i := range images {

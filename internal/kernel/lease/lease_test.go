@@ -137,7 +137,7 @@ func TestFenceChecksEpoch(t *testing.T) {
 		if err := Fence(s).Update(ctx, write); err != nil {
 			t.Fatal(err)
 		}
-		successor := record{Holder: Holder{Name: "b"}, Epoch: term.record.Epoch + 1}
+		successor := record{Name: "b", Epoch: term.record.Epoch + 1}
 		if err := Fence(s).Update(t.Context(), successor.write); err != nil {
 			t.Fatal(err)
 		}

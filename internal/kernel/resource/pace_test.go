@@ -25,7 +25,7 @@ func TestSlowSetsKeepTheLeader(t *testing.T) {
 			return nil
 		}
 		resource.Registry{f.def}.RegisterManifests(f.api, resource.ManifestConfig{
-			Config:      resource.Config{Store: f.store, Authorize: apitest.AllowAll().Authorize},
+			Store: f.store, Authorize: apitest.AllowAll().Authorize,
 			Audited:     func(s store.Store) store.Store { return s },
 			LockTimeout: 3 * time.Second,
 		})

@@ -106,7 +106,7 @@ func TestMetadataValidation(t *testing.T) {
 		"duplicate finalizer":   {meta.Metadata{Name: "w", Finalizers: []string{"a.io/x", "a.io/x"}}, "metadata.finalizers[1]"},
 		"unqualified finalizer": {meta.Metadata{Name: "w", Finalizers: []string{"x"}}, "metadata.finalizers[0]"},
 	} {
-		result, err := f.def.Create(t.Context(), f.store, resource.Request{Ref: resource.Ref{Parent: "a"}, DryRun: true}, &widget{Metadata: c.in})
+		result, err := f.def.Create(t.Context(), f.store, resource.Request{Parent: "a", DryRun: true}, &widget{Metadata: c.in})
 		if c.field == "" {
 			if err != nil || result.Stored.Labels["box"] != "a" || !slices.Contains(result.Stored.Finalizers, cleanup) {
 				t.Errorf("%s: got %+v, %v; want the parent label and default finalizer", name, result, err)

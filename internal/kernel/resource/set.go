@@ -208,7 +208,7 @@ func (run *setRun) plan(ctx context.Context, r store.Reader) error {
 func (run *setRun) addStep(ctx context.Context, id string, ref meta.ObjectReference) *step {
 	st := &step{id: id, kind: run.ordered[run.rank(ref.Kind)], result: meta.ManifestResult{Object: ref}}
 	st.request = Request{
-		Ref: Ref{Parent: ref.Parent, Name: ref.Name}, DryRun: run.dryRun,
+		Parent: ref.Parent, Name: ref.Name, DryRun: run.dryRun,
 		kinds: run.kinds, reveal: run.reveals(ctx, st.kind.Describe()), set: &st.SetWrite,
 	}
 	run.steps = append(run.steps, st)

@@ -186,8 +186,8 @@ func TestDecodeRoundTrip(t *testing.T) {
 				Uint: rapid.Uint16().Draw(t, "uint"), Float: float32(rapid.Int16().Draw(t, "float")) / 4, Num: json.Number(fmt.Sprint(rapid.Int().Draw(t, "num"))),
 				Bytes: rapid.SliceOf(rapid.Byte()).Draw(t, "bytes"), Custom: quarter(rapid.IntRange(1, 4).Draw(t, "custom")),
 				Words: rapid.MapOfN(rapid.StringMatching(`[a-z/"\\ü]*`), rapid.SliceOf(rapid.StringMatching(`.*`)), 0, 12).Draw(t, "words"),
-			}
-			k.Promoted = rapid.Int().Draw(t, "promoted")
+
+				Promoted: rapid.Int().Draw(t, "promoted")}
 			if depth > 0 {
 				k.List = rapid.SliceOfN(gen(depth-1), 0, 2).Draw(t, "list")
 				deep := gen(depth-1).Draw(t, "deep")

@@ -16,7 +16,7 @@ type Proxies []netip.Prefix
 // ParseProxies parses IP addresses and CIDR prefixes. Each value may be a comma-separated list.
 func ParseProxies(values []string) (Proxies, error) {
 	var proxies Proxies
-	for _, text := range strings.Fields(strings.ReplaceAll(strings.Join(values, ","), ",", " ")) {
+	for text := range strings.FieldsSeq(strings.ReplaceAll(strings.Join(values, ","), ",", " ")) {
 		prefix, err := netip.ParsePrefix(text)
 		if addr, addrErr := netip.ParseAddr(text); addrErr == nil {
 			prefix, err = addr.Unmap().Prefix(addr.Unmap().BitLen())

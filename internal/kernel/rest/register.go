@@ -101,8 +101,8 @@ func (a *API) newInputSpec(op Operation, input reflect.Type) *inputSpec {
 	if input.Kind() != reflect.Struct {
 		panic(fmt.Sprintf("rest: the input of %s must be a struct", op.ID))
 	}
-	for i := range input.NumField() {
-		if f := input.Field(i); f.Anonymous && !f.IsExported() {
+	for f := range input.Fields() {
+		if f.Anonymous && !f.IsExported() {
 			panic(fmt.Sprintf("rest: the input of %s embeds the unexported type %s, whose parameters huma ignores: export it", op.ID, f.Type))
 		}
 	}

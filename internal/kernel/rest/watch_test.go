@@ -388,9 +388,8 @@ func TestWatchInputSince(t *testing.T) {
 		{WatchInput{SSE: true, LastEventID: "x"}, 0, "Last-Event-ID"},
 	} {
 		got, err := c.in.Since()
-		var p *Problem
 		bad := ""
-		if errors.As(err, &p) {
+		if p, ok := errors.AsType[*Problem](err); ok {
 			bad = p.Causes[0].Field
 		}
 		if got != c.want || bad != c.bad {

@@ -84,12 +84,12 @@ func TestDecodeTypeMismatch(t *testing.T) {
 func TestFailedUpdateKeepsResource(t *testing.T) {
 	ctx := context.Background()
 	s := openDisks(t)
-	d := &disk{Metadata: store.Metadata{Name: "a"}}
+	d := &disk{Name: "a"}
 	err := s.Update(ctx, func(tx store.Tx) error { return disks.Update(tx, d) })
 	if !errors.Is(err, store.ErrNotFound) {
 		t.Errorf("got %v, want ErrNotFound", err)
 	}
-	if diff := cmp.Diff(&disk{Metadata: store.Metadata{Name: "a"}}, d); diff != "" {
+	if diff := cmp.Diff(&disk{Name: "a"}, d); diff != "" {
 		t.Errorf("changed:\n%s", diff)
 	}
 }

@@ -14,7 +14,7 @@ import (
 
 func TestNotesOf(t *testing.T) {
 	health := func(h meta.Health, reason, message string) *state {
-		return &state{Summary: meta.Summary{Health: h, Reason: reason, Message: message}}
+		return &state{Health: h, Reason: reason, Message: message}
 	}
 	spec := func(generation int, value any) *state {
 		object := map[string]any{"generation": generation, "spec": map[string]any{"a": value}}
@@ -25,7 +25,7 @@ func TestNotesOf(t *testing.T) {
 		return s
 	}
 	on := func(host string, failedOverAt int64) *state {
-		return &state{Summary: meta.Summary{Host: host, FailedOverAt: time.Unix(failedOverAt, 0)}}
+		return &state{Host: host, FailedOverAt: time.Unix(failedOverAt, 0)}
 	}
 	ready := health(meta.HealthHealthy, "in_sync", "")
 	failing := health(meta.HealthFailing, "Down", "h1 is silent for 50s")

@@ -113,8 +113,7 @@ var domainErrors = []struct {
 // problemOf maps a domain error to a response. It returns nil for other errors, which package rest
 // handles.
 func problemOf(err error) *rest.Problem {
-	var invalid *vm.InvalidError
-	if errors.As(err, &invalid) {
+	if invalid, ok := errors.AsType[*vm.InvalidError](err); ok {
 		return invalidProblem(invalid.Errors)
 	}
 	var rejected *vm.RejectedError

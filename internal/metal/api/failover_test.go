@@ -33,7 +33,7 @@ func (*fakeRecords) ReadAllState(*vm.Record) (storage.AllDeviceState, error) {
 
 func (r *fixture) newFailover(s store.Store) *failover.Manager {
 	records := &fakeRecords{}
-	r.failover = &failover.Manager{Config: failover.Config{Store: s, Host: r.host, Pool: records, Files: records, Architecture: "amd64"}}
+	r.failover = &failover.Manager{Store: s, Host: r.host, Pool: records, Files: records, Architecture: "amd64"}
 	return r.failover
 }
 

@@ -10,6 +10,7 @@ import (
 	"errors"
 	"fmt"
 	"log/slog"
+	"maps"
 	"net"
 	"net/http"
 	"net/netip"
@@ -109,7 +110,7 @@ func (r *fixture) newVolumes() *volume.Manager {
 	if err := os.Mkdir(filepath.Join(files.BaseDir, "vms"), 0o700); err != nil {
 		r.t.Fatal(err)
 	}
-	return &volume.Manager{Config: volume.Config{Store: r.store, Files: files, Sender: fakeSender{}, Logger: discard()}}
+	return &volume.Manager{Store: r.store, Files: files, Sender: fakeSender{}, Logger: discard()}
 }
 
 // certificates creates the certificates of this region and of an untrusted one.
@@ -336,9 +337,7 @@ func networkObject() object {
 // with returns a copy of o with the field at a dotted path set to v, or removed if v is omit.
 func with(o object, path string, v any) object {
 	out := object{}
-	for k, val := range o {
-		out[k] = val
-	}
+	maps.Copy(out, o)
 	name, rest, nested := strings.Cut(path, ".")
 	switch {
 	case nested:

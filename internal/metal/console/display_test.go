@@ -21,7 +21,7 @@ import (
 // display gives the VM "web" a display. connect adds a viewer, and also returns QEMU's end of its connection.
 func (d *fixture) display() (connect func() (*watcher, net.Conn)) {
 	err := d.store.Update(d.t.Context(), func(tx store.Tx) error {
-		r := &vm.Record{Metadata: store.Metadata{Name: "web"}}
+		r := &vm.Record{Name: "web"}
 		r.Spec.Devices.Display = true
 		r.Status.State = metalv1.StateRunning
 		return vm.Records.Create(tx, r)

@@ -87,7 +87,7 @@ func (d *fixture) untilMetric(name string, want float64) {
 func (d *fixture) record(id string, slot int) {
 	d.t.Helper()
 	err := d.store.Update(d.t.Context(), func(tx store.Tx) error {
-		r := &vm.Record{Metadata: store.Metadata{Name: id}}
+		r := &vm.Record{Name: id}
 		r.Spec.Slot, r.Status.State = slot, metalv1.StateRunning
 		return vm.Records.Create(tx, r)
 	})

@@ -37,8 +37,7 @@ func errClosed() error { return rest.Unavailable("the host daemon is shutting do
 
 // reason returns an error's text without file or socket paths.
 func reason(err error) string {
-	var op *net.OpError
-	if errors.As(err, &op) {
+	if op, ok := errors.AsType[*net.OpError](err); ok {
 		return op.Err.Error()
 	}
 	return fsutil.StripPath(err).Error()

@@ -343,7 +343,7 @@ func source(name string) *metalv1.ImageSource {
 
 func testSpec() metalv1.VMSpec {
 	return metalv1.VMSpec{
-		Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 1024}, DiskMiB: 8192,
+		CPUMillicores: 1000, MemoryMiB: 1024, DiskMiB: 8192,
 		Image: metalv1.ImageSpec{Ref: "debian@1", Architecture: "amd64", Boot: metalv1.BootKernel, RootFS: source("rootfs"), Kernel: source("kernel")},
 	}
 }

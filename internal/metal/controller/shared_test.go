@@ -20,7 +20,7 @@ func withSharedDisks(t *testing.T) *fixture {
 	t.Helper()
 	r := newFixture(t)
 	r.host.Volumes["x"] = &metaltest.Volume{}
-	volume := &vm.VolumeRecord{Metadata: store.Metadata{Name: "x"}, Spec: vm.Volume{State: metalv1.VolumeReady, SizeMiB: 100, StoragePool: "ceph"}}
+	volume := &vm.VolumeRecord{Name: "x", Spec: vm.Volume{State: metalv1.VolumeReady, SizeMiB: 100, StoragePool: "ceph"}}
 	r.transact(func(tx store.Tx) error { return vm.VolumeRecords.Create(tx, volume) })
 	spec := testSpec()
 	spec.StoragePool = "ceph"

@@ -28,7 +28,7 @@ func withVolumes(t *testing.T) *fixture {
 	r := newFixture(t)
 	for _, id := range []string{"x", "y"} {
 		r.host.Volumes[id] = &metaltest.Volume{}
-		volume := &vm.VolumeRecord{Metadata: store.Metadata{Name: id}, Spec: vm.Volume{State: metalv1.VolumeReady, SizeMiB: 100}}
+		volume := &vm.VolumeRecord{Name: id, Spec: vm.Volume{State: metalv1.VolumeReady, SizeMiB: 100}}
 		r.transact(func(tx store.Tx) error { return vm.VolumeRecords.Create(tx, volume) })
 	}
 	r.running("a")

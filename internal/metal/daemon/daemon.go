@@ -332,13 +332,12 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 			return err
 		},
 	})
-	d.failover = &failover.Manager{Config: failover.Config{
+	d.failover = &failover.Manager{
 		Store: d.store, Host: pool, Pool: d.shared, Files: d.disks, Network: d.network, Logger: d.logger,
 		Architecture:     runtime.GOARCH,
 		CheckHardware:    func(ctx context.Context, hw vm.Hardware) error { return d.hypervisor.CheckHardware(ctx, hw, false) },
 		Unattended:       func() time.Duration { return d.host.Unattended() },
-		AbandonMigration: func(ctx context.Context, id string) error { return migration.Discard(ctx, source, migrations, id) },
-	}}
+		AbandonMigration: func(ctx context.Context, id string) error { return migration.Discard(ctx, source, migrations, id) }}
 	if err := d.controllers.Add(d.failover.Saver()); err != nil {
 		return err
 	}
@@ -347,10 +346,8 @@ func (d *daemon) build(ctx context.Context, stream net.Listener) error {
 		CheckClock: func(id string) { d.controllers.Wake(guest.ClockControllerName, id) },
 		MakeWay:    func(ctx context.Context, id string, a vm.Action) error { return d.exports.MakeWay(ctx, id, a) },
 		Exporting:  func(id string) bool { return d.exports.ActivePresent(id) },
-		Ports: controller.Ports{
-			Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Shared: d.shared, Images: d.images,
-			Failover: d.failover, Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
-		},
+		Hypervisor: d.hypervisor, Storage: d.disks, Volumes: d.volumeFiles, Shared: d.shared, Images: d.images,
+		Failover: d.failover, Network: d.network, Guest: d.guests, Console: d.consoles, Host: pool,
 	})
 	if d.exports, err = d.newExports(ctx); err != nil {
 		return fmt.Errorf("prepare exports: %w", err)

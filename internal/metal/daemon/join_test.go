@@ -35,7 +35,7 @@ func TestRegistration(t *testing.T) {
 		{":0", "", "error"},
 		{":9000", "host-1", "error"},
 	} {
-		cfg := JoinConfig{Config: Config{Listen: c.listen, CoordinationListen: ":9001", MeshPort: 51820}, Address: c.address}
+		cfg := JoinConfig{Listen: c.listen, CoordinationListen: ":9001", MeshPort: 51820, Address: c.address}
 		got := "error"
 		if r, err := cfg.registration(); err == nil && r.APIPort == 9000 && r.CoordinationPort == 9001 {
 			got = r.Address.String()

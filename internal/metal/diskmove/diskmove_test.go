@@ -33,7 +33,7 @@ func newHost(t *testing.T) *host {
 		EndExports: func(context.Context, string, string) error { return nil },
 		Kill:       func(context.Context, string) error { return nil },
 	}
-	r := &vm.Record{Metadata: store.Metadata{Name: "a"}, Status: vm.Status{State: metalv1.StateStopped, Checkpoint: vm.Checkpoint{HasDisk: true}}}
+	r := &vm.Record{Name: "a", Status: vm.Status{State: metalv1.StateStopped, Checkpoint: vm.Checkpoint{HasDisk: true}}}
 	r.Spec.Power = metalv1.PowerStopped
 	h.must(r, s.Update(t.Context(), func(tx store.Tx) error { return vm.Records.Create(tx, r) }))
 	h.must(h.SetStoragePool(t.Context(), "a", "ceph"))

@@ -86,7 +86,7 @@ func (m *Manager) create(ctx context.Context, vmID, id string, spec metalv1.Expo
 	for _, a := range r.Spec.UnwantedVolumes() {
 		r.Spec.Volumes = append(r.Spec.Volumes, a.VolumeAttachment)
 	}
-	e := &export{Export: metalv1.Export{ID: id, Identity: vm.IdentityOf(r)}, vmID: vmID, spec: spec, disks: map[string]*disk{}}
+	e := &export{ID: id, Identity: vm.IdentityOf(r), vmID: vmID, spec: spec, disks: map[string]*disk{}}
 	if err := m.describeBoot(ctx, e, r); err != nil {
 		return nil, err
 	}

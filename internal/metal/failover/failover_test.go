@@ -58,10 +58,9 @@ func newHost(t *testing.T, p *pool) *host {
 	h := &host{t: t, pool: p, isolated: map[int]bool{}}
 	s := testkit.Store(t, vm.Records.Kind, vm.VolumeRecords.Kind)
 	h.vms = vm.NewManager(vm.ManagerConfig{Store: s, Host: h, Architecture: "amd64"})
-	h.Manager = &failover.Manager{Config: failover.Config{
+	h.Manager = &failover.Manager{
 		Store: s, Host: h, Pool: h, Files: h, Network: h, Unattended: h.unattended, Logger: slog.New(slog.DiscardHandler),
-		Architecture: "amd64", CheckHardware: func(context.Context, vm.Hardware) error { return h.hardwareFault },
-	}}
+		Architecture: "amd64", CheckHardware: func(context.Context, vm.Hardware) error { return h.hardwareFault }}
 	controllers := reconcile.New(s, nil, nil)
 	h.must(controllers.Add(h.Saver()))
 	testkit.Run(t, controllers.Run)
@@ -170,11 +169,11 @@ func image(url string) metalv1.ImageSpec {
 // runVM creates the running VM "a" with a TPM, a restore point and the volumes "x" and "y".
 func (h *host) runVM() {
 	spec := metalv1.VMSpec{
-		Compute: metalv1.Compute{CPUMillicores: 1000, MemoryMiB: 1024}, DiskMiB: 1024, Image: image("https://old.test"), StoragePool: "ceph",
+		CPUMillicores: 1000, MemoryMiB: 1024, DiskMiB: 1024, Image: image("https://old.test"), StoragePool: "ceph",
 		Network: metalv1.NetworkSpec{PublicIPv4: netip.MustParseAddr("192.0.2.1"), Failover: true},
 	}
 	for _, id := range []string{"x", "y"} {
-		volume := &vm.VolumeRecord{Metadata: store.Metadata{Name: id}}
+		volume := &vm.VolumeRecord{Name: id}
 		volume.Spec = vm.Volume{State: metalv1.VolumeReady, SizeMiB: 100, StoragePool: "ceph", Manifest: "about " + id}
 		h.must(h.Store.Update(h.t.Context(), func(tx store.Tx) error { return vm.VolumeRecords.Create(tx, volume) }))
 		spec.Volumes = append(spec.Volumes, metalv1.VolumeAttachment{ID: id, Name: id})
@@ -182,7 +181,7 @@ func (h *host) runVM() {
 	_, err := h.vms.Create(h.t.Context(), "a", spec)
 	h.must(err)
 	h.edit(func(r *vm.Record) {
-		r.Spec.RestorePoints = []vm.RestorePoint{{RestorePoint: metalv1.RestorePoint{ID: "first"}, Layers: map[string]int{metalv1.BootDiskName: 1}}}
+		r.Spec.RestorePoints = []vm.RestorePoint{{ID: "first", Layers: map[string]int{metalv1.BootDiskName: 1}}}
 		r.Status.Checkpoint = vm.Checkpoint{HasDisk: true, Process: &spec.Compute, Hardware: &vm.Hardware{UUID: "uuid", Devices: metalv1.Devices{TPM: true}}}
 	})
 }
@@ -202,7 +201,7 @@ func (h *host) edit(f func(*vm.Record)) {
 }
 
 func recovered(id string, sizeMiB int64) metalv1.RecoveredVolume {
-	return metalv1.RecoveredVolume{VolumeAttachment: metalv1.VolumeAttachment{ID: id, Name: id}, SizeMiB: sizeMiB, StoragePool: "ceph"}
+	return metalv1.RecoveredVolume{ID: id, Name: id, SizeMiB: sizeMiB, StoragePool: "ceph"}
 }
 
 func TestRecover(t *testing.T) {
@@ -293,7 +292,7 @@ func TestRecoverRefusesAPathAsTheNameOfADisk(t *testing.T) {
 		lost.runVM()
 		recoverWith := func(name string) error {
 			lost.edit(func(r *vm.Record) {
-				r.Spec.Restore = vm.Restore{Restore: metalv1.Restore{State: metalv1.RestoreCommitted}, Disks: []metalv1.DiskSize{{Name: name}}}
+				r.Spec.Restore = vm.Restore{State: metalv1.RestoreCommitted, Disks: []metalv1.DiskSize{{Name: name}}}
 			})
 			_, err := destination.Recover(t.Context(), "a", metalv1.Recovery{StoragePool: "ceph"})
 			return err
@@ -410,7 +409,7 @@ func TestOneRevokedKeyDoesNotKeepVMsIsolated(t *testing.T) {
 		bubble.Test(t, func(t *testing.T) {
 			h := newHost(t, &pool{})
 			h.runVM()
-			other := &vm.Record{Metadata: store.Metadata{Name: "b"}, Spec: h.get().Spec, Status: h.get().Status}
+			other := &vm.Record{Name: "b", Spec: h.get().Spec, Status: h.get().Status}
 			other.Spec.Slot++
 			h.must(h.Store.Update(t.Context(), func(tx store.Tx) error { return vm.Records.Create(tx, other) }))
 			h.after(func() {

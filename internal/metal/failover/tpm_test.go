@@ -79,7 +79,7 @@ func (h *host) savedState() string {
 
 func (h *host) migrate(id string, role metalv1.MigrationRole, hold vm.Hold) {
 	h.edit(func(r *vm.Record) {
-		r.Spec.Lock = &vm.Lock{VMMigration: metalv1.VMMigration{ID: id, Role: role}, Hold: hold}
+		r.Spec.Lock = &vm.Lock{ID: id, Role: role, Hold: hold}
 	})
 }
 

@@ -157,7 +157,7 @@ func (d *Destination) Create(ctx context.Context, id string, spec metalv1.Migrat
 	err = d.Store.Update(ctx, func(tx store.Tx) (err error) {
 		r, err = get(tx, Records, id)
 		if errors.Is(err, ErrNotFound) {
-			r = &Record{Metadata: store.Metadata{Name: id}, Spec: Request{MigrationSpec: spec}}
+			r = &Record{Name: id, Spec: Request{MigrationSpec: spec}}
 			return cmp.Or(begin(tx, total, r), Records.Create(tx, r))
 		}
 		if err != nil {

@@ -30,7 +30,7 @@ func TestAwaitHold(t *testing.T) {
 				s, err := sqlite.Open(t.Context(), filepath.Join(t.TempDir(), "db"), sqlite.Options{Kinds: []store.Kind{vm.Records.Kind}})
 				pathtest.Must(t, err)
 				defer s.Close()
-				r := &vm.Record{Metadata: store.Metadata{Name: "web"}}
+				r := &vm.Record{Name: "web"}
 				pathtest.Must(t, s.Update(t.Context(), func(tx store.Tx) error { return vm.Records.Create(tx, r) }))
 				applied := make(chan error)
 				time.AfterFunc(appliedAfter, func() {

@@ -102,7 +102,7 @@ func (r reply) decode(into any) error {
 		return ErrTransfer
 	}
 	retryable := r.code == metalv1.CodeUnavailable || r.code == metalv1.CodeInternal
-	return &metalclient.Error{FailureDetail: metalv1.FailureDetail{Code: r.code, Retryable: retryable}}
+	return &metalclient.Error{Code: r.code, Retryable: retryable}
 }
 
 // fault is a failure within one step of a host.

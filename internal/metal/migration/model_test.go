@@ -142,7 +142,7 @@ type model struct {
 
 // search visits states in the order of their number of faults, so each is visited only once.
 func (m *model) search(faults int) {
-	m.later = []*node{{modelState: modelState{src: m.hostWithVM(m.power), dst: m.operate(m.emptyHost(), "create").host}}}
+	m.later = []*node{{src: m.hostWithVM(m.power), dst: m.operate(m.emptyHost(), "create").host}}
 	for spent := range faults + 1 {
 		m.queue, m.later, m.faulty = m.later, nil, spent < faults
 		for i := 0; i < len(m.queue); i++ {

@@ -239,7 +239,7 @@ func (s *Source) lock(tx store.Tx, ref Ref, grant string) (*vm.Record, error) {
 	r, err := get(tx, SourceRecords, ref.ID)
 	switch {
 	case errors.Is(err, ErrNotFound):
-		r = &SourceRecord{Metadata: store.Metadata{Name: ref.ID}}
+		r = &SourceRecord{Name: ref.ID}
 	case err != nil:
 		return nil, err
 	case neverLocked(r):
@@ -491,7 +491,7 @@ func (s *Source) Withdraw(ctx context.Context, id string) (*metalv1.Migration, e
 		r, err = get(tx, SourceRecords, id)
 		switch {
 		case errors.Is(err, ErrNotFound):
-			r = &SourceRecord{Metadata: store.Metadata{Name: id}, Status: SourceStatus{State: Released}}
+			r = &SourceRecord{Name: id, Status: SourceStatus{State: Released}}
 			return SourceRecords.Create(tx, r)
 		case err != nil:
 			return err

@@ -177,7 +177,7 @@ func (a *attempt) lock(ctx context.Context) error {
 // checkSharedDisks returns an error unless this host can open the VM's shared disks. It is called while the guest
 // still runs on the source.
 func (a *attempt) checkSharedDisks(ctx context.Context, spec vm.Desired) error {
-	disks := vm.SharedDisks(&vm.Record{Metadata: store.Metadata{Name: a.vm}, Spec: spec})
+	disks := vm.SharedDisks(&vm.Record{Name: a.vm, Spec: spec})
 	if len(disks) == 0 {
 		return nil
 	}

@@ -26,7 +26,7 @@ func TestMaxWriteBytesOfHostileFiles(t *testing.T) {
 func TestRollbackDoesNotAbandonStoppedSource(t *testing.T) {
 	a := &attempt{record: &Record{Status: Progress{Imported: true}}}
 	forbidden := func(context.Context) error {
-		return &metalclient.Error{FailureDetail: metalv1.FailureDetail{Code: metalv1.CodeForbidden}}
+		return &metalclient.Error{Code: metalv1.CodeForbidden}
 	}
 	if a.undo(t.Context(), forbidden, true) == nil {
 		t.Error("the rollback continued although the source refused to start the guest")

@@ -130,7 +130,7 @@ func validate(id string, spec metalv1.RestoreSpec) field.ErrorList {
 
 // newRestore returns the record of a restore, or why the VM cannot have it.
 func newRestore(r *vm.Record, id string, spec metalv1.RestoreSpec) (vm.Restore, error) {
-	restore := vm.Restore{Restore: metalv1.Restore{ID: id, State: metalv1.RestorePreparing}, RestorePoint: spec.RestorePoint, Disks: spec.Disks}
+	restore := vm.Restore{ID: id, State: metalv1.RestorePreparing, RestorePoint: spec.RestorePoint, Disks: spec.Disks}
 	restore.NoStaleSSHKeys = spec.NoStaleSSHKeys
 	restore.UID = rand.Text()
 	if err := checkHasDisk(r); err != nil {

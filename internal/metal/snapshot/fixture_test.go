@@ -210,7 +210,7 @@ func newFixture(t testing.TB) *fixture {
 		}
 	})
 	err = fx.db.Update(t.Context(), func(tx store.Tx) error {
-		r := &vm.Record{Metadata: store.Metadata{Name: "a"}}
+		r := &vm.Record{Name: "a"}
 		r.Spec.Image = metalv1.ImageSpec{Ref: "debian", Boot: metalv1.BootKernel}
 		return vm.Records.Create(tx, r)
 	})

@@ -149,7 +149,7 @@ func (s *Store) Create(ctx context.Context, vmID string, memory bool) (metalv1.S
 	if memory {
 		return metalv1.Snapshot{}, ErrNotImplemented
 	}
-	r := &Record{Metadata: store.Metadata{Name: uuid.New().String(), Finalizers: []string{finalizer}}}
+	r := &Record{Name: uuid.New().String(), Finalizers: []string{finalizer}}
 	s.creating.Store(r.Name, true)
 	defer s.creating.Delete(r.Name)
 	err := s.Store.Update(ctx, func(tx store.Tx) error {

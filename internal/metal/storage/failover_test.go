@@ -14,7 +14,7 @@ import (
 func TestAllStateIsInstalledAsItWasRead(t *testing.T) {
 	fx := newFixture(t)
 	r, _ := plainVM(t.Context(), "a")
-	r.Spec.RestorePoints = []vm.RestorePoint{{RestorePoint: metalv1.RestorePoint{ID: "first"}, Layers: map[string]int{metalv1.BootDiskName: 1}}}
+	r.Spec.RestorePoints = []vm.RestorePoint{{ID: "first", Layers: map[string]int{metalv1.BootDiskName: 1}}}
 	r.Spec.Restore.State = metalv1.RestoreCommitted
 	state := func(label string) storage.DeviceState {
 		return storage.DeviceState{FirmwareVars: []byte(label + " variables"), TPM: []byte(label + " keys")}

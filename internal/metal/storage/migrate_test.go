@@ -31,7 +31,7 @@ func TestInstallRejectsForeignFiles(t *testing.T) {
 		"cycle":              {"disk.1.qcow2", "disk.0.qcow2", image.QCOW2, image.QCOW2, size},
 		"too large":          {own, "disk.0.qcow2", image.Raw, image.QCOW2, 2 * size},
 	} {
-		d := &Disks{Config: Config{BaseDir: t.TempDir(), Pool: NewPool(ampleHost{})}}
+		d := &Disks{BaseDir: t.TempDir(), Pool: NewPool(ampleHost{})}
 		if err := os.Mkdir(filepath.Join(d.BaseDir, "vms"), 0o711); err != nil {
 			t.Fatal(err)
 		}

@@ -37,7 +37,7 @@ type model struct {
 func newModel(fx *fixture) *model {
 	m := &model{fixture: fx, present: contents{{0xb5, 0xb5}}, points: map[string]contents{}}
 	m.record, _ = plainVM(fx.t.Context(), "a")
-	data := vm.Attachment{VolumeAttachment: metalv1.VolumeAttachment{ID: "data", Name: "data"}, LUN: 1, SizeMiB: modelMiB}
+	data := vm.Attachment{ID: "data", Name: "data", LUN: 1, SizeMiB: modelMiB}
 	m.record.Spec.DiskMiB = modelMiB
 	m.record.Spec.Volumes = []metalv1.VolumeAttachment{data.VolumeAttachment}
 	m.record.Spec.Attachments = []vm.Attachment{data}

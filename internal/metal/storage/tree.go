@@ -67,7 +67,7 @@ func (t tree) merges() (merges []merge) {
 			}
 			if length > 1 && !top.linked {
 				merges = append(merges, merge{
-					chain:   chain{disk: c.disk, layers: rest[:length]},
+					disk: c.disk, layers: rest[:length],
 					present: t[0].has(top.number),
 					active:  t[0].top().number == top.number,
 				})

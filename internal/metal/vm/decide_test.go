@@ -10,7 +10,6 @@ import (
 	"time"
 
 	metalv1 "freehold.dev/freehold/api/metal"
-	"freehold.dev/freehold/internal/kernel/store"
 	"freehold.dev/freehold/internal/metal/image"
 	"freehold.dev/freehold/internal/metal/network"
 	"freehold.dev/freehold/internal/metal/vm"
@@ -33,7 +32,7 @@ func link() *network.Link {
 
 // fresh returns a newly created VM.
 func fresh() *scenario {
-	r := &vm.Record{Metadata: store.Metadata{Name: "a", Generation: 1, Finalizers: []string{vm.Finalizer}}}
+	r := &vm.Record{Name: "a", Generation: 1, Finalizers: []string{vm.Finalizer}}
 	spec := testSpec()
 	spec.Compute = compute
 	r.Spec = vm.Desired{VMSpec: vm.Canonical(spec, "a"), Generation: 1, PowerGeneration: 1, Slot: 1, MAC: vm.MAC("a")}

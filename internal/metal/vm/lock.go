@@ -118,7 +118,7 @@ func LockSource(tx store.Tx, id, migration string) (*Record, error) {
 	if err := CheckDisksSettled(r); err != nil {
 		return nil, err
 	}
-	r.Spec.Lock = &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleSource}}
+	r.Spec.Lock = &Lock{ID: migration, Role: metalv1.RoleSource}
 	return r, Records.Update(tx, r)
 }
 
@@ -253,7 +253,7 @@ func ValidateResize(r metalv1.Resize, at *field.Path) field.ErrorList {
 // Import creates the locked record of a VM that is arriving from another host, and reserves its
 // capacity and addresses. It returns an *InvalidError, ErrConflict or ErrInsufficientCapacity.
 func Import(tx store.Tx, total metalv1.Capacity, id string, e Export, resize metalv1.Resize, migration string) error {
-	lock := &Lock{VMMigration: metalv1.VMMigration{ID: migration, Role: metalv1.RoleDestination}, Hold: HoldIdle, Process: e.Process}
+	lock := &Lock{ID: migration, Role: metalv1.RoleDestination, Hold: HoldIdle, Process: e.Process}
 	r, err := importRecord(tx, total, id, e, resize, lock)
 	if err != nil {
 		return err

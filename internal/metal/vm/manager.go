@@ -111,7 +111,7 @@ func create(tx store.Tx, id, uid string, spec metalv1.VMSpec) (*Record, error) {
 	if err := claimAddresses(tx, id, metalv1.NetworkSpec{}, spec.Network); err != nil {
 		return nil, err
 	}
-	r := &Record{Metadata: store.Metadata{Name: id, UID: uid, Finalizers: []string{Finalizer}}}
+	r := &Record{Name: id, UID: uid, Finalizers: []string{Finalizer}}
 	r.Spec = Desired{
 		VMSpec: spec, Generation: 1, PowerGeneration: 1, Fingerprint: Fingerprint(spec), Slot: slot, MAC: cmp.Or(spec.Identity.MAC, MAC(id)),
 	}

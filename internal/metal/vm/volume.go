@@ -263,7 +263,7 @@ func importVolumes(tx store.Tx, r *Record, manifests map[string]string) error {
 		if !r.Spec.wants(a) || !validLUN || !validSize || !validPool {
 			return conflictf("the source described an invalid volume %q", a.ID)
 		}
-		volume := &VolumeRecord{Metadata: store.Metadata{Name: a.ID}}
+		volume := &VolumeRecord{Name: a.ID}
 		volume.Spec = Volume{State: metalv1.VolumeReady, SizeMiB: a.SizeMiB, StoragePool: a.StoragePool, Manifest: manifests[a.ID], VM: r.Name}
 		err := VolumeRecords.Create(tx, volume)
 		if errors.Is(err, store.ErrExists) {

@@ -268,7 +268,7 @@ func (m *Manager) create(ctx context.Context, id string, want vm.Volume) error {
 		}
 	}
 	return m.Store.Update(ctx, func(tx store.Tx) error {
-		return vm.VolumeRecords.Create(tx, &vm.VolumeRecord{Metadata: store.Metadata{Name: id}, Spec: want})
+		return vm.VolumeRecords.Create(tx, &vm.VolumeRecord{Name: id, Spec: want})
 	})
 }
 

@@ -156,7 +156,7 @@ func TestUnusableFile(t *testing.T) {
 		if err != nil || v.Error == nil || !strings.Contains(v.Error.Message, text) {
 			t.Fatalf("got %+v and %v, want the fault %q", v, err, text)
 		}
-		h.want(vm.ErrVolumeUnusable)(h.Files.Grant(vm.Attachment{VolumeAttachment: metalv1.VolumeAttachment{ID: "x"}, SizeMiB: 600}, 1))
+		h.want(vm.ErrVolumeUnusable)(h.Files.Grant(vm.Attachment{ID: "x", SizeMiB: 600}, 1))
 	}
 	h.check(os.Remove(h.path("x")))
 	wantRefused("is missing")

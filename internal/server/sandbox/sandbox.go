@@ -227,11 +227,11 @@ func (s *sandbox) savedToken(ctx context.Context, path string) string {
 
 // newToken replaces the sandbox's API token.
 func (s *sandbox) newToken(ctx context.Context) (string, error) {
-	_, err := s.Identity.RevokeToken(ctx, resource.Request{Ref: resource.Ref{Parent: devUser, Name: devToken}})
+	_, err := s.Identity.RevokeToken(ctx, resource.Request{Parent: devUser, Name: devToken})
 	if err != nil && !errors.Is(err, store.ErrNotFound) {
 		return "", err
 	}
-	created, err := s.Identity.CreateToken(ctx, resource.Request{Ref: resource.Ref{Parent: devUser}}, identityv1.APIToken{
+	created, err := s.Identity.CreateToken(ctx, resource.Request{Parent: devUser}, identityv1.APIToken{
 		Metadata: meta.Metadata{Name: devToken},
 		Spec:     identityv1.APITokenSpec{ExpiresAt: new(time.Now().Add(devTokenTTL))},
 	})

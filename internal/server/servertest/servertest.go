@@ -136,7 +136,7 @@ func Put[S, T any](t testing.TB, s *Server, kind store.Type[S, T], name string, 
 		write := kind.Update
 		r, err := kind.Get(tx, name)
 		if errors.Is(err, store.ErrNotFound) {
-			r = &store.Resource[S, T]{Metadata: store.Metadata{Name: name}}
+			r = &store.Resource[S, T]{Name: name}
 			write = kind.Create
 		} else if err != nil {
 			return err

@@ -11,7 +11,7 @@ import (
 
 func (s *Server) coreVersions(w http.ResponseWriter, r *http.Request) {
 	writeJSON(w, http.StatusOK, metav1.APIVersions{
-		TypeMeta: metav1.TypeMeta{Kind: "APIVersions"}, Versions: []string{"v1"},
+		Kind: "APIVersions", Versions: []string{"v1"},
 		ServerAddressByClientCIDRs: []metav1.ServerAddressByClientCIDR{{ClientCIDR: "0.0.0.0/0", ServerAddress: r.Host}},
 	})
 }
@@ -22,7 +22,7 @@ func apiGroup(name string) metav1.APIGroup {
 }
 
 func (s *Server) groupList(w http.ResponseWriter, _ *http.Request) {
-	list := metav1.APIGroupList{TypeMeta: metav1.TypeMeta{Kind: "APIGroupList", APIVersion: "v1"}}
+	list := metav1.APIGroupList{Kind: "APIGroupList", APIVersion: "v1"}
 	for _, g := range groups() {
 		list.Groups = append(list.Groups, apiGroup(g))
 	}
@@ -45,7 +45,7 @@ var allVerbs = metav1.Verbs{"create", "delete", "get", "list", "patch", "update"
 func (s *Server) resourceList(w http.ResponseWriter, req *http.Request) {
 	group, version := req.PathValue("group"), req.PathValue("version")
 	gv := schema.GroupVersion{Group: group, Version: version}.String()
-	list := metav1.APIResourceList{TypeMeta: metav1.TypeMeta{Kind: "APIResourceList", APIVersion: "v1"}, GroupVersion: gv}
+	list := metav1.APIResourceList{Kind: "APIResourceList", APIVersion: "v1", GroupVersion: gv}
 	for _, r := range resources {
 		if r.Group != group || r.Version != version {
 			continue

@@ -42,7 +42,7 @@ func (s *Server) evict(w http.ResponseWriter, r *http.Request, t target) error {
 		return err
 	}
 	writeJSON(w, http.StatusCreated, metav1.Status{
-		TypeMeta: metav1.TypeMeta{Kind: "Status", APIVersion: "v1"}, Status: metav1.StatusSuccess, Code: http.StatusCreated,
+		Kind: "Status", APIVersion: "v1", Status: metav1.StatusSuccess, Code: http.StatusCreated,
 	})
 	return nil
 }

@@ -344,7 +344,7 @@ func (s *Server) delete(w http.ResponseWriter, t target) error {
 		return notFound(t)
 	}
 	writeJSON(w, http.StatusOK, &metav1.Status{
-		TypeMeta: metav1.TypeMeta{Kind: "Status", APIVersion: "v1"}, Status: metav1.StatusSuccess,
+		Kind: "Status", APIVersion: "v1", Status: metav1.StatusSuccess,
 		Details: &metav1.StatusDetails{Name: t.name, Group: t.resource.Group, Kind: t.resource.Plural, UID: o.GetUID()},
 	})
 	return nil

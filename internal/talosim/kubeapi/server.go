@@ -108,7 +108,7 @@ func isPublic(r *http.Request) bool {
 }
 
 func (s *Server) health(w http.ResponseWriter, r *http.Request) {
-	name := strings.Split(strings.Trim(r.URL.Path, "/"), "/")[0]
+	name, _, _ := strings.Cut(strings.Trim(r.URL.Path, "/"), "/")
 	type check struct {
 		name string
 		err  error

@@ -65,7 +65,7 @@ func newAPI(t *testing.T) *api {
 func TestCRUD(t *testing.T) {
 	a := newAPI(t)
 	cms := a.core.ConfigMaps("default")
-	cm, err := cms.Create(t.Context(), &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Name: "a"}, Data: map[string]string{"k": "1"}}, metav1.CreateOptions{})
+	cm, err := cms.Create(t.Context(), &corev1.ConfigMap{Name: "a", Data: map[string]string{"k": "1"}}, metav1.CreateOptions{})
 	if err != nil || cm.UID == "" || cm.ResourceVersion == "" || cm.CreationTimestamp.IsZero() {
 		t.Fatalf("created %+v, %v", cm, err)
 	}
@@ -129,7 +129,7 @@ func TestWatch(t *testing.T) {
 	a := newAPI(t)
 	cms := a.core.ConfigMaps("default")
 	create := func(name string, labels map[string]string) *corev1.ConfigMap {
-		cm, err := cms.Create(t.Context(), &corev1.ConfigMap{ObjectMeta: metav1.ObjectMeta{Name: name, Labels: labels}}, metav1.CreateOptions{})
+		cm, err := cms.Create(t.Context(), &corev1.ConfigMap{Name: name, Labels: labels}, metav1.CreateOptions{})
 		if err != nil {
 			t.Fatal(err)
 		}
@@ -234,7 +234,7 @@ func TestSnapshotRestore(t *testing.T) {
 
 func TestWorkloadsGetAWarning(t *testing.T) {
 	a := newAPI(t)
-	result := a.core.RESTClient().Post().Namespace("default").Resource("pods").Body(&corev1.Pod{ObjectMeta: metav1.ObjectMeta{Name: "web"}}).Do(t.Context())
+	result := a.core.RESTClient().Post().Namespace("default").Resource("pods").Body(&corev1.Pod{Name: "web"}).Do(t.Context())
 	var pod corev1.Pod
 	if err := result.Into(&pod); err != nil || pod.Status.Phase != corev1.PodPending || len(result.Warnings()) != 1 {
 		t.Errorf("phase %q, warnings %v, error %v", pod.Status.Phase, result.Warnings(), err)

@@ -119,9 +119,9 @@ func podReady(o Object) any {
 // table converts objects to a Table, with column definitions if header is set.
 func table(r *Resource, objects []Object, version string, header bool) *metav1.Table {
 	t := &metav1.Table{
-		TypeMeta: metav1.TypeMeta{Kind: "Table", APIVersion: "meta.k8s.io/v1"},
-		ListMeta: metav1.ListMeta{ResourceVersion: version},
-		Rows:     make([]metav1.TableRow, 0, len(objects)),
+		Kind: "Table", APIVersion: "meta.k8s.io/v1",
+		ResourceVersion: version,
+		Rows:            make([]metav1.TableRow, 0, len(objects)),
 	}
 	cols := columns(r)
 	for _, c := range cols {
@@ -138,7 +138,7 @@ func table(r *Resource, objects []Object, version string, header bool) *metav1.T
 		t.ColumnDefinitions = append(t.ColumnDefinitions, d)
 	}
 	for _, o := range objects {
-		meta := &metav1.PartialObjectMetadata{TypeMeta: metav1.TypeMeta{Kind: "PartialObjectMetadata", APIVersion: "meta.k8s.io/v1"}}
+		meta := &metav1.PartialObjectMetadata{Kind: "PartialObjectMetadata", APIVersion: "meta.k8s.io/v1"}
 		md, _, _ := unstructured.NestedMap(o.Object, "metadata")
 		_ = runtime.DefaultUnstructuredConverter.FromUnstructured(md, &meta.ObjectMeta)
 		row := metav1.TableRow{Object: runtime.RawExtension{Object: meta}}

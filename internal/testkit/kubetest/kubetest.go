@@ -35,10 +35,10 @@ func Start(t testing.TB, controllers ...string) *Cluster {
 		t.Fatal(err)
 	}
 	return &Cluster{ControlPlane: plane, Config: &rest.Config{
-		Host:            plane.URL,
-		BearerToken:     services.KubernetesToken,
-		TLSClientConfig: rest.TLSClientConfig{CAData: ca},
-		QPS:             -1,
-		Timeout:         wait.Timeout,
+		Host:        plane.URL,
+		BearerToken: services.KubernetesToken,
+		CAData:      ca,
+		QPS:         -1,
+		Timeout:     wait.Timeout,
 	}}
 }

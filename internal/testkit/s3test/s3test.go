@@ -8,6 +8,7 @@ import (
 	"encoding/hex"
 	"encoding/xml"
 	"fmt"
+	"maps"
 	"net/http"
 	"net/url"
 	"os"
@@ -178,9 +179,7 @@ func (s *Server) presign(method, base, path string, query url.Values, at time.Ti
 		"X-Amz-Algorithm": {"AWS4-HMAC-SHA256"}, "X-Amz-Credential": {AccessKey + "/" + scope}, "X-Amz-Date": {now},
 		"X-Amz-Expires": {strconv.Itoa(int(valid.Seconds()))}, "X-Amz-SignedHeaders": {"host"},
 	}
-	for k, v := range query {
-		q[k] = v
-	}
+	maps.Copy(q, query)
 	host := strings.TrimPrefix(s.URL, "http://")
 	encoded := strings.ReplaceAll(q.Encode(), "+", "%20")
 	canonical := strings.Join([]string{method, path, encoded, "host:" + host + "\n", "host", "UNSIGNED-PAYLOAD"}, "\n")

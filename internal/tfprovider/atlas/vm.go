@@ -120,7 +120,7 @@ func (m *vmModel) spec() atlasv1.VirtualMachineSpec {
 	return atlasv1.VirtualMachineSpec{
 		Image: m.Image.ValueString(), Snapshot: m.Snapshot.ValueString(), Backup: m.Backup.ValueString(), StoragePool: m.StoragePool.ValueString(),
 		UserData: m.UserData.ValueString(), Volumes: attachments, Hardware: m.hardware(), CDROMs: m.cdroms(), NICs: m.nics(), Failover: m.Failover.ValueBool(),
-		Resources: atlasv1.Resources{CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64()},
+		CPUMillicores: m.CPUMillicores.ValueInt64(), MemoryMiB: m.MemoryMiB.ValueInt64(), DiskMiB: m.DiskMiB.ValueInt64(),
 		Network:   atlasv1.RoutedNetwork{Name: m.Network.ValueString(), AddressPool: m.AddressPool.ValueString(), ReservedAddress: m.ReservedAddress.ValueString()},
 		Placement: atlasv1.Placement{HostSelector: m.HostSelector.ValueString(), Group: m.PlacementGroup.ValueString()},
 	}

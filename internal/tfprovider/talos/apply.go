@@ -165,8 +165,7 @@ func (r *applyResource) ModifyPlan(ctx context.Context, req resource.ModifyPlanR
 
 // addConfigError reports err, attributing it to a patch if possible.
 func addConfigError(diags *diag.Diagnostics, err error) {
-	var patchErr *talos.PatchError
-	if errors.As(err, &patchErr) {
+	if patchErr, ok := errors.AsType[*talos.PatchError](err); ok {
 		diags.AddAttributeError(path.Root("config_patches").AtListIndex(patchErr.Index), "Invalid config patch", sentence(patchErr.Err))
 		return
 	}

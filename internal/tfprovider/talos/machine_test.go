@@ -43,8 +43,7 @@ func TestCancelWithUnresponsiveMachine(t *testing.T) {
 	ctx, cancel := context.WithCancel(t.Context())
 	time.AfterFunc(10*time.Millisecond, cancel)
 	_, err = m.apply(ctx, time.Hour, nil, modeAuto)
-	var stopped *interruptedError
-	if !errors.As(err, &stopped) {
+	if _, ok := errors.AsType[*interruptedError](err); !ok {
 		t.Errorf("got %v", err)
 	}
 }
@@ -99,12 +98,11 @@ func TestRetry(t *testing.T) {
 	})
 	t.Run("stopped", func(t *testing.T) {
 		ctx, cancel := context.WithCancel(t.Context())
-		var stopped *interruptedError
 		err := retry(ctx, time.Hour, func(context.Context) error {
 			cancel()
 			return transient
 		})
-		if !errors.As(err, &stopped) {
+		if _, ok := errors.AsType[*interruptedError](err); !ok {
 			t.Errorf("got %v", err)
 		}
 	})

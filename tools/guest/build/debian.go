@@ -93,7 +93,7 @@ func kernelPackage(ctx context.Context) (string, error) {
 	if err != nil {
 		return "", fmt.Errorf("apt-cache depends linux-image-cloud-amd64: %w", err)
 	}
-	for _, line := range strings.Split(string(output), "\n") {
+	for line := range strings.SplitSeq(string(output), "\n") {
 		if name, ok := strings.CutPrefix(strings.TrimSpace(line), "Depends: linux-image-"); ok {
 			return "linux-image-" + name, nil
 		}

@@ -134,7 +134,7 @@ type loss struct {
 }
 
 func (m *monitor) noteLoss(stage, cause string) {
-	m.lost.Store(&loss{Fault: flow.Fault{Code: hubv1.CodeMessagesFailing, Stage: stage, Cause: cause}, at: time.Now()})
+	m.lost.Store(&loss{Code: hubv1.CodeMessagesFailing, Stage: stage, Cause: cause, at: time.Now()})
 }
 
 // recentLoss returns nil if there has been no loss for forgetLossAfter.

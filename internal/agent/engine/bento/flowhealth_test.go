@@ -12,9 +12,9 @@ func TestFindStall(t *testing.T) {
 	now := time.Now()
 	minuteAgo, hourAgo := now.Add(-time.Minute), now.Add(-time.Hour)
 	busy := func(kind, typ string) progress {
-		return progress{description: description{path: kind, kind: kind, typ: typ}, busySince: minuteAgo}
+		return progress{path: kind, kind: kind, typ: typ, busySince: minuteAgo}
 	}
-	writing := progress{description: description{kind: kindOutput}, succeededAt: now}
+	writing := progress{kind: kindOutput, succeededAt: now}
 	for name, c := range map[string]struct {
 		gate       flow.Status
 		components []progress

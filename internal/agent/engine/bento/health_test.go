@@ -162,8 +162,8 @@ func TestProberDialsOnlyWithoutAConnection(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer listener.Close()
-	p := prober{target: target{addresses: []string{listener.Addr().String()}}}
-	limitDials := prober{target: target{addresses: p.addresses, limitDials: true}}
+	p := prober{addresses: []string{listener.Addr().String()}}
+	limitDials := prober{addresses: p.addresses, limitDials: true}
 	if err := errors.Join(p.check(t.Context()), limitDials.check(t.Context())); err != nil {
 		t.Fatal(err)
 	}
@@ -244,7 +244,7 @@ func TestProberRetriesALoginUntilItSucceeds(t *testing.T) {
 		t.Fatal(err)
 	}
 	defer other.Close()
-	p := prober{target: target{addresses: []string{listener.Addr().String()}}}
+	p := prober{addresses: []string{listener.Addr().String()}}
 	refused := errors.New("wrong password")
 	for i, step := range []struct{ login, want error }{
 		{login: errors.New("too many clients")},

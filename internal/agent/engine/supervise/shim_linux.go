@@ -62,8 +62,7 @@ func Main() int {
 	}
 	if err := s.startFenced(); err != nil {
 		e := event{Version: protocolVersion, Failed: err.Error(), NoSeccomp: errors.Is(err, ErrNoSeccomp)}
-		var errno syscall.Errno
-		if errors.As(err, &errno) {
+		if errno, ok := errors.AsType[syscall.Errno](err); ok {
 			e.Errno = int(errno)
 		}
 		_ = first.send(e)

@@ -47,7 +47,7 @@ func newSupervisor(t *testing.T, dir string) *supervise.Supervisor {
 func shell(token, script string, output func(source, line string)) supervise.Program {
 	return supervise.Program{
 		Token: token, Argv: []string{"/bin/sh", "-c", script}, Env: []string{"PATH=" + os.Getenv("PATH")},
-		StopSignal: syscall.SIGTERM, StopTimeout: wait.Timeout, StopGroup: true, Observer: supervise.Observer{Output: output},
+		StopSignal: syscall.SIGTERM, StopTimeout: wait.Timeout, StopGroup: true, Output: output,
 	}
 }
 

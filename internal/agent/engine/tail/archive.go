@@ -102,8 +102,7 @@ func (a *archive) measure() error {
 	if err == nil {
 		_, err = io.Copy(&s, stream)
 	}
-	var readErr *fs.PathError
-	if errors.As(err, &readErr) {
+	if _, ok := errors.AsType[*fs.PathError](err); ok {
 		return err
 	}
 	a.Content = newFingerprint(s.size, s.head, s.tail)

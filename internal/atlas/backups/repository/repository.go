@@ -114,7 +114,7 @@ func Open(store blob.Store, identity string) (*Repository, error) {
 	}
 	fingerprint := sha256.Sum256([]byte(key.Recipient().String()))
 	return &Repository{
-		geometry: geometry{blockSize: extent.BlockSize, segmentBlocks: 1 << 14, packBlocks: extent.MaxData / extent.BlockSize, maxLayers: 12},
+		blockSize: extent.BlockSize, segmentBlocks: 1 << 14, packBlocks: extent.MaxData / extent.BlockSize, maxLayers: 12,
 		store:    store,
 		prefix:   "vm-backups/" + hex.EncodeToString(fingerprint[:8]),
 		identity: key,

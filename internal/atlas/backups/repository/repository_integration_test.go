@@ -39,8 +39,8 @@ func TestRecoveryGuide(t *testing.T) {
 			clear(disk[e.Offset:e.End()])
 			copy(disk[e.Offset:], e.Data)
 		}
-		description := atlas.BackupDescription{VirtualMachine: "web", FirmwareVars: []byte("vars"), TPMState: []byte("tpm")}
-		description.Name = name
+		description := atlas.BackupDescription{VirtualMachine: "web", FirmwareVars: []byte("vars"), TPMState: []byte("tpm"),
+			Name: name}
 		return must(r.Write(t.Context(), Source{
 			ID: ID{series, name}, Parent: parent, Description: must(json.Marshal(description)), Files: fileSource(kernel),
 			Disks: []DiskSource{{"_boot", size, parent != "", stream(extents...)}, {"data", block, false, stream(randomExtent(0, block))}},

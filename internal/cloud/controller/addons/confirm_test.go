@@ -15,7 +15,6 @@ import (
 
 	cloudv1 "freehold.dev/freehold/api/cloud"
 	"freehold.dev/freehold/internal/cloud"
-	"freehold.dev/freehold/internal/cloud/addon"
 	"freehold.dev/freehold/internal/cloud/controller/cluster"
 	"freehold.dev/freehold/internal/cloud/kubeprobe"
 	"freehold.dev/freehold/internal/cloud/talos/machineapi"
@@ -69,7 +68,7 @@ func TestConfirm(t *testing.T) {
 					return machineapi.Containers{cmp.Or(c.container, "a/p:c:new-01234567"): true}, c.machineError
 				},
 			}
-			web := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "web"}, path: "/web", live: &observed{wantedPods: 1}}
+			web := located{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "web", path: "/web", live: &observed{wantedPods: 1}}
 			got := errorText(p.confirm(t.Context(), []member{{located: web}}))
 			if !strings.Contains(got, c.want) || (got == "") != (c.want == "") {
 				t.Errorf("got %q, want %q", got, c.want)
@@ -88,7 +87,7 @@ func TestDiagnosisSkipsLeftoverPods(t *testing.T) {
 			{"metadata": {"name": "old"}, "status": {"phase": "Succeeded", "conditions": [{"status": "False", "reason": "PodCompleted"}]}},
 			{"metadata": {"name": "new"}, "status": {"phase": "Pending", "conditions": [{"status": "False", "reason": "Unschedulable"}]}}]}`,
 	})
-	web := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "web"}, path: "/web"}
+	web := located{APIVersion: "apps/v1", Kind: "Deployment", Namespace: "a", Name: "web", path: "/web"}
 	if got, want := k.diagnose(t.Context(), web), "pod new: Unschedulable"; got != want {
 		t.Errorf("got %q, want %q", got, want)
 	}
@@ -96,7 +95,7 @@ func TestDiagnosisSkipsLeftoverPods(t *testing.T) {
 
 func TestRestoredDaemonSetWaitsForTheControllerManager(t *testing.T) {
 	p := &pass{session: &session{}, restored: true}
-	agent := located{Ref: addon.Ref{APIVersion: "apps/v1", Kind: "DaemonSet"}, live: &observed{}}
+	agent := located{APIVersion: "apps/v1", Kind: "DaemonSet", live: &observed{}}
 	for i, step := range []struct {
 		renewed   string
 		confirmed bool

@@ -77,10 +77,10 @@ func newFixture(t *testing.T, controllers ...string) *fixture {
 
 	pathtest.Must(t, f.store.Update(t.Context(), func(tx store.Tx) error {
 		labels := map[string]string{cloudv1.LabelTenant: "prod", cloudv1.LabelRole: string(cloudv1.RoleControlPlane)}
-		if err := cloud.Machines.Create(tx, &cloud.Machine{Metadata: store.Metadata{Name: "ash", Labels: labels}}); err != nil {
+		if err := cloud.Machines.Create(tx, &cloud.Machine{Name: "ash", Labels: labels}); err != nil {
 			return err
 		}
-		return cloud.Tenants.Create(tx, &cloud.Tenant{Metadata: store.Metadata{Name: "prod"}, Spec: cloudv1.TenantSpec{KubernetesVersion: "1.34.3"}})
+		return cloud.Tenants.Create(tx, &cloud.Tenant{Name: "prod", Spec: cloudv1.TenantSpec{KubernetesVersion: "1.34.3"}})
 	}))
 	program, err := proctest.BinaryOrSelf("freehold")
 	pathtest.Must(t, err)

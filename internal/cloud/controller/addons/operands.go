@@ -101,7 +101,7 @@ func (p *pass) findOperands(ctx context.Context, r *release) (operands []operand
 		for _, c := range s.candidates {
 			reason := scope.reasonToCount(c)
 			if reason != "" {
-				operands = append(operands, operand{member: member{located: c.located}, reason: reason})
+				operands = append(operands, operand{located: c.located, reason: reason})
 			}
 		}
 	}

@@ -226,7 +226,7 @@ func TestInvolvesOperator(t *testing.T) {
 
 func TestOperatorsGetTimeToAct(t *testing.T) {
 	bubble.Test(t, func(t *testing.T) {
-		database := &release{name: "database", Spec: "a", Entries: []addon.Entry{{Ref: addon.Ref{APIVersion: "a.test/v1", Kind: "Database"}}}}
+		database := &release{name: "database", Spec: "a", Entries: []addon.Entry{{APIVersion: "a.test/v1", Kind: "Database"}}}
 		operator := &release{name: "operator", Spec: "b", StartedAt: time.Now()}
 		scans := map[collection]*scan{}
 		for _, c := range operandCollections {

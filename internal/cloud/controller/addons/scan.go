@@ -138,7 +138,7 @@ func isCovered(of collection, o *liveObject) bool {
 func newCandidate(of collection, o *liveObject) candidate {
 	ref := addon.Ref{APIVersion: of.apiVersion, Kind: of.kind, Namespace: clip(o.Metadata.Namespace), Name: clip(o.Metadata.Name)}
 	return candidate{
-		located: located{Ref: ref, path: of.path(ref.Namespace, ref.Name), live: observe(ref, o)},
+		Ref: ref, path: of.path(ref.Namespace, ref.Name), live: observe(ref, o),
 		lineage: lineageOf(o),
 		applied: o.Metadata.Labels.Addon != "",
 	}

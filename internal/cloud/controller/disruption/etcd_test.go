@@ -16,7 +16,7 @@ import (
 func observe(states string) (e Etcd) {
 	for i, state := range states {
 		m, id := clustertest.Machine(i, "cp", cloudv1.RoleControlPlane, 'r'), uint64(i+1)
-		r := Report{Machine: m, EtcdHealth: machineapi.EtcdHealth{Problem: "down"}}
+		r := Report{Machine: m, Problem: "down"}
 		switch state {
 		case 'h':
 			r.ID, r.Problem = id, ""

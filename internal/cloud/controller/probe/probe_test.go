@@ -40,14 +40,14 @@ func TestDisconnectGracePeriod(t *testing.T) {
 	if diff := cmp.Diff(want, m.Status); diff != "" {
 		t.Fatalf("after a minute (-want +got):\n%s", diff)
 	}
-	m.Status = next(m, outcome{observed: &machineapi.Observation{Status: machineapi.Status{Stage: cloudv1.StageReady, Ready: true}}}, clustertest.Now.Add(time.Hour))
+	m.Status = next(m, outcome{observed: &machineapi.Observation{Stage: cloudv1.StageReady, Ready: true}}, clustertest.Now.Add(time.Hour))
 	if !m.Status.Connected || !m.Status.Ready || m.Status.DisconnectedAt != nil || m.Status.LastError != "" {
 		t.Errorf("status after reconnecting = %+v", m.Status)
 	}
 }
 
 func TestOwnedStageIsPreserved(t *testing.T) {
-	observed := outcome{observed: &machineapi.Observation{Status: machineapi.Status{Stage: cloudv1.StageReady, Ready: true}, BootID: "new"}}
+	observed := outcome{observed: &machineapi.Observation{Stage: cloudv1.StageReady, Ready: true, BootID: "new"}}
 	for _, out := range []outcome{observed, {err: errNoCredentials}, {err: errors.New("gone")}} {
 		for _, stage := range []cloudv1.Stage{cloudv1.StageRemoving, cloudv1.StageUpdating} {
 			m := clustertest.Machine(1, "w", cloudv1.RoleWorker, 'r')
@@ -78,7 +78,7 @@ func TestNoCredentialsMeansConfiguring(t *testing.T) {
 
 func TestUnmetConditionsAfterGracePeriod(t *testing.T) {
 	m := clustertest.Machine(1, "w", cloudv1.RoleWorker, 'c')
-	out := outcome{observed: &machineapi.Observation{Status: machineapi.Status{Stage: cloudv1.StageConfiguring, Unmet: []string{"services: kubelet not healthy"}}}}
+	out := outcome{observed: &machineapi.Observation{Stage: cloudv1.StageConfiguring, Unmet: []string{"services: kubelet not healthy"}}}
 	out.unreadySince = clustertest.Now
 	if got := next(m, out, clustertest.Now.Add(59*time.Second)).LastError; got != "" {
 		t.Errorf("too early: %q", got)

@@ -137,7 +137,7 @@ func markFinalSnapshot(tx store.Tx, t *cloud.Tenant) error {
 func deletePatchesOf(tx store.Tx, s *cluster.Snapshot, machine string) error {
 	m := s.Machine(machine)
 	if m == nil { // Its finalizer was removed by hand.
-		m = &cloud.Machine{Metadata: store.Metadata{Name: machine}}
+		m = &cloud.Machine{Name: machine}
 	}
 	for _, p := range s.Patches {
 		if cloud.TargetsHardware(p, m) && !meta.Protected(p.Annotations) {

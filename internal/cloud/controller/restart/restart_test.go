@@ -23,7 +23,7 @@ func TestDecide(t *testing.T) {
 		"same boot":              {cloudv1.Restart{BootID: "a"}, machineapi.Boot{ID: "a", Status: ready}, false, actionReboot, ""},
 		"request sent":           {cloudv1.Restart{BootID: "a"}, machineapi.Boot{ID: "a"}, true, actionWait, "shutting down"},
 		"rebooted":               {cloudv1.Restart{BootID: "a"}, machineapi.Boot{ID: "b", Status: ready}, true, actionFinish, ""},
-		"rebooted but not ready": {cloudv1.Restart{BootID: "a"}, machineapi.Boot{ID: "b", Status: machineapi.Status{Unmet: []string{"etcd"}}}, true, actionWait, "etcd"},
+		"rebooted but not ready": {cloudv1.Restart{BootID: "a"}, machineapi.Boot{ID: "b", Unmet: []string{"etcd"}}, true, actionWait, "etcd"},
 		"rebooted on its own":    {cloudv1.Restart{BootID: "a"}, machineapi.Boot{ID: "b", Status: ready}, false, actionFinish, ""},
 	} {
 		if got, message := decide(c.restart, c.boot, c.sent); got != c.want || !strings.Contains(message, c.message) {

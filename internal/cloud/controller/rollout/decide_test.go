@@ -24,7 +24,7 @@ import (
 // new configuration.
 func newTestState(slots, outdated string) *state {
 	r := &state{now: time.Unix(1000, 0), settle: time.Second, timeout: time.Minute}
-	for _, slot := range strings.Fields(slots) {
+	for slot := range strings.FieldsSeq(slots) {
 		s := &node{slot: slot, group: slot[:len(slot)-2], controlPlane: strings.HasPrefix(slot, "cp"), reachable: true, healthy: true, bootID: "a", machine: &cloud.Machine{}}
 		s.machine.Name = slot
 		s.machine.Labels = map[string]string{cloudv1.LabelNodeGroup: s.group}
@@ -46,7 +46,7 @@ func (r *state) observeEtcd() *state {
 		if !n.controlPlane {
 			continue
 		}
-		report := disruption.Report{Machine: n.machine, EtcdHealth: machineapi.EtcdHealth{ID: uint64(i + 1)}}
+		report := disruption.Report{Machine: n.machine, ID: uint64(i + 1)}
 		if !n.healthy {
 			report.Problem = "down"
 		}

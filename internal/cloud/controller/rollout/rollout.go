@@ -55,7 +55,7 @@ func (u *Updater) Step(ctx context.Context, s *cluster.Snapshot) (Progress, erro
 	}
 	desired, err := u.Access.DesiredByGroup(ctx, s)
 	if errors.Is(err, access.ErrLoading) {
-		p := Progress{Result: cluster.Result{After: pollInterval / 2}, Outdated: map[string]bool{}, Message: err.Error()}
+		p := Progress{After: pollInterval / 2, Outdated: map[string]bool{}, Message: err.Error()}
 		p.ControlPlaneBusy = true
 		for _, m := range machines {
 			p.Outdated[cluster.Slot(m)] = true

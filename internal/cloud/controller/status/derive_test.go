@@ -58,7 +58,7 @@ func serving(v *view) *view {
 		if cloudv1.Role(m.Labels[cloudv1.LabelRole]) == cloudv1.RoleControlPlane && m.Status.Role != "" {
 			id := uint64(len(v.probe.etcd.Members) + 1)
 			v.probe.etcd.Members = append(v.probe.etcd.Members, machineapi.EtcdMember{ID: id})
-			v.probe.etcd.Reports = append(v.probe.etcd.Reports, disruption.Report{Machine: m, EtcdHealth: machineapi.EtcdHealth{ID: id}})
+			v.probe.etcd.Reports = append(v.probe.etcd.Reports, disruption.Report{Machine: m, ID: id})
 		}
 	}
 	return v

@@ -129,7 +129,7 @@ func (db *database) readHead(c *conn) (state, error) {
 	}
 	at := sqlstore.Position{Revision: revision, Rollbacks: h.rollbacks}
 	return state{
-		Head:       sqlstore.Head{Position: at, Time: time.UnixMicro(micros).UTC(), Layout: layout},
+		Position: at, Time: time.UnixMicro(micros).UTC(), Layout: layout,
 		latest:     latest,
 		writer:     h.writer,
 		epochEnded: moved || origin == h.rolledBackTo,

@@ -223,7 +223,7 @@ func (db *database) prepare(path, marked string, o Options) error {
 	for _, r := range db.conns[1:] {
 		db.readers <- r
 	}
-	db.head = sqlstore.Head{Position: sqlstore.Position{Revision: revision}, Time: time.UnixMicro(newest).UTC()}
+	db.head = sqlstore.Head{Revision: revision, Time: time.UnixMicro(newest).UTC()}
 	db.wal = wal{path: db.files.walPath, limit: walLimit}
 	return nil
 }

@@ -34,8 +34,8 @@ func drawChange(t *rapid.T) change {
 		o.DeletionTimestamp = &deletion
 	}
 	return change{
-		op:             rapid.SampledFrom([]operation{created, updated, deleted}).Draw(t, "op"),
-		record:         record{version: rapid.IntRange(1, 1000).Draw(t, "version"), object: o, indexTerms: terms.Draw(t, "terms")},
+		op:      rapid.SampledFrom([]operation{created, updated, deleted}).Draw(t, "op"),
+		version: rapid.IntRange(1, 1000).Draw(t, "version"), object: o, indexTerms: terms.Draw(t, "terms"),
 		previousLabels: pairs.Draw(t, "previous labels"), previousTerms: terms.Draw(t, "previous terms"),
 	}
 }
@@ -61,7 +61,7 @@ func TestCodecRoundTrip(t *testing.T) {
 func FuzzDecodeChanges(f *testing.F) {
 	f.Add([]byte{})
 	f.Add(encodeChanges(nil, []change{{
-		op: updated, record: record{version: 1, object: &store.Object{Kind: "k", Name: "n", Labels: map[string]string{"a": "b"}, Spec: []byte(`{}`)}},
+		op: updated, version: 1, object: &store.Object{Kind: "k", Name: "n", Labels: map[string]string{"a": "b"}, Spec: []byte(`{}`)},
 	}}))
 	f.Fuzz(func(t *testing.T, data []byte) {
 		changes, err := decodeChanges(data)

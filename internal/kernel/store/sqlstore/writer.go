@@ -280,7 +280,7 @@ func (w *writer) runRequest(conn WriteConn, rows rowCache, vacant vacancies, r *
 		return nil, fmt.Errorf("create savepoint: %w", err)
 	}
 	t := &tx{
-		reader: reader{conn: conn, kinds: w.kinds, revision: at.Revision, rollbacks: at.Rollbacks, rows: rows, vacant: vacant},
+		conn: conn, kinds: w.kinds, revision: at.Revision, rollbacks: at.Rollbacks, rows: rows, vacant: vacant,
 		writes: conn,
 		now:    w.now,
 		next:   at.Revision + 1,

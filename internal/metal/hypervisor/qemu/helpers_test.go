@@ -73,7 +73,7 @@ func createNamespace(t *testing.T, path, tap string, uid int) {
 				return err
 			}
 			device := &netlink.Tuntap{
-				LinkAttrs: netlink.LinkAttrs{Name: tap}, Mode: netlink.TUNTAP_MODE_TAP, Queues: 1, Owner: uint32(uid),
+				Name: tap, Mode: netlink.TUNTAP_MODE_TAP, Queues: 1, Owner: uint32(uid),
 				Flags: netlink.TUNTAP_NO_PI | netlink.TUNTAP_VNET_HDR | netlink.TUNTAP_MULTI_QUEUE, NonPersist: false,
 			}
 			if err := netlink.LinkAdd(device); err != nil {

@@ -33,7 +33,7 @@ func overlayNode(lun int, path string) blockNode {
 		return newLayer(image.QCOW2, path)
 	}
 	// The file name of a volume is too long for a node name, so take only the layer's number from it.
-	node := volumeNode(vm.VolumeDevice{Attachment: vm.Attachment{LUN: lun}, Path: path})
+	node := volumeNode(vm.VolumeDevice{LUN: lun, Path: path})
 	node.Node += filepath.Ext(strings.TrimSuffix(filepath.Base(path), ".qcow2"))
 	return node
 }

@@ -18,7 +18,7 @@ func (h *Hypervisor) fitMemoryLimit(ctx context.Context, m *machine) error {
 	var present vm.Machine
 	for device, d := range disks {
 		if _, isVolume := volumeLUN(device); isVolume {
-			present.Volumes = append(present.Volumes, vm.VolumeDevice{Attachment: vm.Attachment{SizeMiB: d.Bytes >> 20}})
+			present.Volumes = append(present.Volumes, vm.VolumeDevice{SizeMiB: d.Bytes >> 20})
 		}
 	}
 	present.Disk.Bytes = disks[diskDevice].Bytes

@@ -34,8 +34,8 @@ func newViewRig(t *testing.T) *viewRig {
 	r := &viewRig{Rig: qemutest.New(t), t: t, scratch: 1 << 30, backups: [2][]byte{make([]byte, viewBytes), make([]byte, viewBytes)}}
 	r.machine = r.Machine("a", 1, viewBytes)
 	dir := filepath.Dir(r.machine.Disk.Path)
-	volume := vm.VolumeDevice{Attachment: vm.Attachment{LUN: 1, SizeMiB: viewBytes >> 20}, Path: filepath.Join(dir, "data.qcow2")}
-	volume.Name = "data"
+	volume := vm.VolumeDevice{LUN: 1, SizeMiB: viewBytes >> 20, Path: filepath.Join(dir, "data.qcow2"),
+		Name: "data"}
 	r.QEMUImg("create", "-q", "-f", "qcow2", volume.Path, strconv.Itoa(viewBytes))
 	r.Own(volume.Path, 1)
 	r.machine.Volumes = []vm.VolumeDevice{volume}

@@ -195,7 +195,7 @@ func faultOf(err error) *metalv1.Fault {
 
 // errorOf converts a fault received from the source to an error.
 func errorOf(fault *metalv1.Fault) error {
-	err := &metalclient.Error{FailureDetail: metalv1.FailureDetail{Code: fault.Code, Message: fault.Message}}
+	err := &metalclient.Error{Code: fault.Code, Message: fault.Message}
 	switch fault.Reason {
 	case metalv1.ReasonLiveTimeout:
 		return fmt.Errorf("%w: %w", migration.ErrLiveTimeout, err)

@@ -146,7 +146,7 @@ func checkUplink(host *namespace, uplink string) []Finding {
 		return []Finding{finding("uplink", "", err)}
 	}
 	defer v.Close()
-	s := shared{network: &Network{Config: Config{Uplink: uplink}}, view: v}
+	s := shared{network: &Network{Uplink: uplink}, view: v}
 	info := s.inspect()
 	up := finding("uplink", fmt.Sprintf("%s, MTU %d", strings.Join(info.uplinks, ", "), info.mtu), nil)
 	switch {

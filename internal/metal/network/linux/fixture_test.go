@@ -89,8 +89,7 @@ func (n *namespace) try(command string) (string, error) {
 		out, err = exec.Command("sh", "-ec", command).Output()
 		return err
 	})
-	var failed *exec.ExitError
-	if errors.As(err, &failed) {
+	if failed, ok := errors.AsType[*exec.ExitError](err); ok {
 		err = fmt.Errorf("%w: %s", err, failed.Stderr)
 	}
 	return string(out), err

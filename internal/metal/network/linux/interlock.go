@@ -122,8 +122,8 @@ func (t tcFilters) ensureFiltersAs(id filterID, v *view, link netlink.Link) erro
 			return fmt.Errorf("add clsact qdisc to %s: %w", name, err)
 		}
 		err = v.FilterReplace(&netlink.BpfFilter{
-			FilterAttrs: netlink.FilterAttrs{LinkIndex: index, Parent: parent, Handle: id.handle, Priority: filterPriority, Protocol: unix.ETH_P_ALL},
-			Fd:          program.FD(), Name: id.name, DirectAction: true,
+			LinkIndex: index, Parent: parent, Handle: id.handle, Priority: filterPriority, Protocol: unix.ETH_P_ALL,
+			Fd: program.FD(), Name: id.name, DirectAction: true,
 		})
 		if err != nil {
 			return fmt.Errorf("add BPF filter to %s: %w", name, err)
@@ -213,7 +213,7 @@ func (v *view) ensureBlackhole(mark uint32) error {
 func requeueLocalRule(family int) error {
 	request := func(message, flags int) error {
 		req := nl.NewNetlinkRequest(message, flags|unix.NLM_F_ACK)
-		req.AddData(&nl.RtMsg{RtMsg: unix.RtMsg{Family: uint8(family), Table: unix.RT_TABLE_LOCAL, Type: nl.FR_ACT_TO_TBL}})
+		req.AddData(&nl.RtMsg{Family: uint8(family), Table: unix.RT_TABLE_LOCAL, Type: nl.FR_ACT_TO_TBL})
 		req.AddData(nl.NewRtAttr(nl.FRA_PRIORITY, native(0)))
 		if message == unix.RTM_NEWRULE {
 			req.AddData(nl.NewRtAttr(nl.FRA_PROTOCOL, []byte{unix.RTPROT_KERNEL}))

@@ -75,8 +75,8 @@ func (v *view) ensureClass(index int, class uint32, mbps int, classes []netlink.
 		// Allow bursts of 10ms, and at least one GSO packet.
 		burst := netlink.Xmittime(rate, uint32(max(rate/100, 64<<10)))
 		c := &netlink.HtbClass{
-			ClassAttrs: netlink.ClassAttrs{LinkIndex: index, Parent: classRoot, Handle: class},
-			Rate:       rate, Ceil: rate, Buffer: burst, Cbuffer: burst, Quantum: 64 << 10,
+			LinkIndex: index, Parent: classRoot, Handle: class,
+			Rate: rate, Ceil: rate, Buffer: burst, Cbuffer: burst, Quantum: 64 << 10,
 		}
 		if err := v.ClassReplace(c); err != nil {
 			return fmt.Errorf("replace HTB class: %w", err)

@@ -112,7 +112,7 @@ func (h hostRules) build(r *ruleset) {
 	}
 
 	// This chain runs after conntrack, but before NAT and before other tables set marks.
-	beforeMangle := nftables.ChainPriorityRef(*nftables.ChainPriorityMangle - 1)
+	beforeMangle := new(*nftables.ChainPriorityMangle - 1)
 	prerouting := r.hook("prerouting", nftables.ChainTypeFilter, nftables.ChainHookPrerouting, beforeMangle, nftables.ChainPolicyAccept)
 	// Drop packets addressed to link addresses. Replies are translated to them only later.
 	r.rule(prerouting, to(n.links4()), drop())

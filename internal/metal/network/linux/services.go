@@ -78,7 +78,7 @@ func (n *Network) openServices(ns *namespace, table *guestTable, s *services) er
 		name string
 		run  func() error
 	}
-	tap := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Index: s.tap, HardwareAddr: gatewayMAC}}
+	tap := &netlink.GenericLink{Index: s.tap, HardwareAddr: gatewayMAC}
 	arp, err := ns.openARP(probeLink{Link: tap})
 	if err != nil {
 		return fmt.Errorf("start guest services: %w", err)

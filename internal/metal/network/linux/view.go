@@ -204,7 +204,7 @@ func (v *view) change(e entry, add bool) error {
 	to := &net.IPNet{IP: ip, Mask: net.CIDRMask(e.bits, e.addr.BitLen())}
 	switch e.kind {
 	case address:
-		link := &netlink.GenericLink{LinkAttrs: netlink.LinkAttrs{Index: e.link}}
+		link := &netlink.GenericLink{Index: e.link}
 		a := &netlink.Addr{IPNet: to}
 		if !add {
 			return v.AddrDel(link, a)

@@ -82,7 +82,7 @@ func sites(t *testing.T) (a, b *site) {
 	}
 	a, b = newSite(1), newSite(2)
 	a.in(func() error {
-		return netlink.LinkAdd(&netlink.Veth{LinkAttrs: netlink.LinkAttrs{Name: "eth0"}, PeerName: "eth0", PeerNamespace: netlink.NsFd(b.ns)})
+		return netlink.LinkAdd(&netlink.Veth{Name: "eth0", PeerName: "eth0", PeerNamespace: netlink.NsFd(b.ns)})
 	})
 	for _, s := range []*site{a, b} {
 		s.in(func() error {

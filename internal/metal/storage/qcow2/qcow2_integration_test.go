@@ -22,8 +22,7 @@ func qemuImg(t testing.TB, args ...string) []byte {
 	t.Helper()
 	out, err := exec.CommandContext(t.Context(), "qemu-img", args...).Output()
 	if err != nil {
-		var exit *exec.ExitError
-		if errors.As(err, &exit) {
+		if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 			t.Fatalf("qemu-img %v: %v: %s", args, err, exit.Stderr)
 		}
 		t.Fatalf("qemu-img %v: %v", args, err)

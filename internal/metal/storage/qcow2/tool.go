@@ -32,8 +32,7 @@ type User struct{ UID, GID int }
 // Check returns ErrFormat if the file's metadata is inconsistent.
 func Check(ctx context.Context, user User, path string) error {
 	err := run(ctx, user, checkTimeout, "check", "-q", "-f", string(image.QCOW2), path)
-	var exit *exec.ExitError
-	if errors.As(err, &exit) {
+	if exit, ok := errors.AsType[*exec.ExitError](err); ok {
 		switch exit.ExitCode() {
 		case 3: // leaked clusters are harmless
 			return nil

@@ -72,7 +72,7 @@ func (d *Disks) PutKey(ctx context.Context, pool, namespace string, spec metalv1
 	return d.Store.Update(ctx, func(tx store.Tx) error {
 		key, err := KeyRecords.Get(tx, name)
 		if errors.Is(err, store.ErrNotFound) {
-			return KeyRecords.Create(tx, &store.Resource[metalv1.StorageKeySpec, struct{}]{Metadata: store.Metadata{Name: name}, Spec: spec})
+			return KeyRecords.Create(tx, &store.Resource[metalv1.StorageKeySpec, struct{}]{Name: name, Spec: spec})
 		}
 		if err != nil {
 			return fmt.Errorf("read the key of %s: %w", namespace, err)

@@ -38,10 +38,10 @@ func TestKeysCannotInjectSettings(t *testing.T) {
 
 func TestKeysOfBothPoolsAreInUseDuringAMove(t *testing.T) {
 	d := New(Config{Store: testkit.Store(t, KeyRecords.Kind, vm.Records.Kind, vm.VolumeRecords.Kind)})
-	machine := &vm.Record{Metadata: store.Metadata{Name: "a"}}
+	machine := &vm.Record{Name: "a"}
 	machine.Spec.StoragePool = "old"
 	machine.Spec.DiskMove.StoragePool = "new"
-	volume := &vm.VolumeRecord{Metadata: store.Metadata{Name: "a"}, Spec: vm.Volume{StoragePool: "old", TargetStoragePool: "new"}}
+	volume := &vm.VolumeRecord{Name: "a", Spec: vm.Volume{StoragePool: "old", TargetStoragePool: "new"}}
 	err := d.Store.Update(t.Context(), func(tx store.Tx) error {
 		return errors.Join(vm.Records.Create(tx, machine), vm.VolumeRecords.Create(tx, volume))
 	})

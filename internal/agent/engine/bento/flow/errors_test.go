@@ -5,6 +5,7 @@ import (
 	"testing"
 
 	"github.com/lib/pq"
+	"github.com/lib/pq/pqerror"
 )
 
 func TestIsOutage(t *testing.T) {
@@ -35,7 +36,7 @@ func TestIsOutage(t *testing.T) {
 }
 
 func TestPostgresOutagesInAnyLanguage(t *testing.T) {
-	for code, want := range map[pq.ErrorCode]bool{"53100": true, "57P03": true, "55P03": true, "23505": false, "08P01": false} {
+	for code, want := range map[pqerror.Code]bool{"53100": true, "57P03": true, "55P03": true, "23505": false, "08P01": false} {
 		err := fmt.Errorf("write: %w", &pq.Error{Code: code, Message: "Fehler"})
 		if got := isUnavailable(err) || isInterrupted(err); got != want {
 			t.Errorf("%s: outage = %t", code, got)

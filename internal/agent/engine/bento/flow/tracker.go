@@ -67,7 +67,7 @@ type recentFault struct {
 }
 
 func newRecentFault(stage, cause string) recentFault {
-	return recentFault{Fault: Fault{Code: hubv1.CodeMessagesFailing, Stage: stage, Cause: cause}, at: time.Now()}
+	return recentFault{Code: hubv1.CodeMessagesFailing, Stage: stage, Cause: cause, at: time.Now()}
 }
 
 func (f recentFault) current() bool { return time.Since(f.at) < forgetAfter }
