@@ -186,6 +186,12 @@ linters:
       - path: internal/(talosim|cloud/talos/machineapi)/
         linters: [staticcheck]
         text: "SA1019: .*(Upgrade|Image(List|Pull))"
+      # The keys of VM backups must work with the age command of current distributions.
+      - linters: [staticcheck]
+        text: "SA1019: .*age.GenerateX25519Identity"
+      # Charts still set it.
+      - linters: [staticcheck]
+        text: "SA1019: .*LoadBalancerIP "
       - path: _test\.go
         linters: [noctx, errcheck, bodyclose, usestdlibvars]
 formatters:

@@ -6,7 +6,7 @@ import (
 	"slices"
 	"strings"
 
-	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/api/validate/content"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 )
 
@@ -18,7 +18,7 @@ func ValidateAnnotations(annotations map[string]string, path *field.Path) (errs 
 	size := 0
 	for _, key := range slices.Sorted(maps.Keys(annotations)) {
 		size += len(key) + len(annotations[key])
-		for _, message := range validation.IsQualifiedName(strings.ToLower(key)) {
+		for _, message := range content.IsLabelKey(strings.ToLower(key)) {
 			errs = append(errs, field.Invalid(path, fmt.Sprintf("%.128s", key), message))
 		}
 	}

@@ -3,7 +3,7 @@ package cloud
 import (
 	"strings"
 
-	"k8s.io/apimachinery/pkg/api/validation/path"
+	"k8s.io/apimachinery/pkg/api/validate/content"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 	"k8s.io/client-go/util/jsonpath"
@@ -40,10 +40,10 @@ func validateCheckedObject(check cloudv1.HealthCheck, at *field.Path) (errs fiel
 	if check.Name == "" {
 		errs = append(errs, field.Required(at.Child("name"), ""))
 	}
-	for _, problem := range path.IsValidPathSegmentName(check.Name) {
+	for _, problem := range content.IsPathSegmentName(check.Name) {
 		errs = append(errs, field.Invalid(at.Child("name"), check.Name, problem))
 	}
-	for _, problem := range path.IsValidPathSegmentName(check.Namespace) {
+	for _, problem := range content.IsPathSegmentName(check.Namespace) {
 		errs = append(errs, field.Invalid(at.Child("namespace"), check.Namespace, problem))
 	}
 	return errs

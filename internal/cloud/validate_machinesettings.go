@@ -11,6 +11,7 @@ import (
 	"slices"
 	"strings"
 
+	"k8s.io/apimachinery/pkg/api/validate/content"
 	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -290,7 +291,7 @@ func validateEntryPatches(rules Rules, e cloudv1.MachineSettings, role cloudv1.R
 	}
 	for _, key := range slices.Sorted(maps.Keys(e.Labels)) {
 		path := at.Child("labels").Key(resource.Truncate(key))
-		if problems := append(validation.IsQualifiedName(key), validation.IsValidLabelValue(e.Labels[key])...); len(problems) > 0 {
+		if problems := append(content.IsLabelKey(key), content.IsLabelValue(e.Labels[key])...); len(problems) > 0 {
 			errs = append(errs, field.Invalid(path, field.OmitValueType{}, problems[0]))
 		} else if role == cloudv1.RoleWorker && reservedLabel.MatchString(key) && !kubeletLabel.MatchString(key) {
 			errs = append(errs, field.Forbidden(path, "Kubernetes does not let a worker give itself this label; use another prefix, or set it with kubectl"))

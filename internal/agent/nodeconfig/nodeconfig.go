@@ -9,7 +9,7 @@ import (
 	"path"
 	"slices"
 
-	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/api/validate/content"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/internal/agent/engine"
@@ -55,18 +55,18 @@ func (l LogLevel) Level() (level slog.Level, given bool) {
 func (c *Config) EngineLimits() engine.Limits { return c.Limits.Engine() }
 
 // Parse decodes and validates a node configuration. It does no I/O.
-func Parse(content string) (Config, []hubv1.Lint) {
+func Parse(text string) (Config, []hubv1.Lint) {
 	var c Config
-	doc, lints := strict.Decode(content, &c)
+	doc, lints := strict.Decode(text, &c)
 	if len(lints) > 0 {
 		return Config{}, lints
 	}
 	report := func(message string, at ...string) { lints = append(lints, doc.LintAt(message, at...)) }
 	for _, name := range slices.Sorted(maps.Keys(c.Labels)) {
-		for _, reason := range validation.IsQualifiedName(name) {
+		for _, reason := range content.IsLabelKey(name) {
 			report(fmt.Sprintf("invalid label key %q: %s", name, reason), "labels", name)
 		}
-		for _, reason := range validation.IsValidLabelValue(c.Labels[name]) {
+		for _, reason := range content.IsLabelValue(c.Labels[name]) {
 			report(fmt.Sprintf("invalid label value %q: %s", c.Labels[name], reason), "labels", name)
 		}
 	}

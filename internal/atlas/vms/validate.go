@@ -11,6 +11,7 @@ import (
 	"strings"
 
 	"golang.org/x/crypto/ssh"
+	"k8s.io/apimachinery/pkg/api/validate/content"
 	"k8s.io/apimachinery/pkg/labels"
 	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/apimachinery/pkg/util/validation/field"
@@ -285,7 +286,7 @@ func validateMetadata(metadata map[string]string) (errs field.ErrorList) {
 func validatePlacement(p atlasv1.Placement) field.ErrorList {
 	const maxSelector = 1 << 10
 	path := specPath.Child("placement")
-	errs := invalid(path.Child("group"), p.Group, validation.IsValidLabelValue(p.Group))
+	errs := invalid(path.Child("group"), p.Group, content.IsLabelValue(p.Group))
 	if len(p.HostSelector) > maxSelector {
 		errs = append(errs, field.TooLong(path.Child("hostSelector"), "", maxSelector))
 	} else if _, err := labels.Parse(p.HostSelector); err != nil {

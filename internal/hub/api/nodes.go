@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"k8s.io/apimachinery/pkg/util/validation"
+	"k8s.io/apimachinery/pkg/api/validate/content"
 
 	hubv1 "freehold.dev/freehold/api/hub"
 	"freehold.dev/freehold/api/meta"
@@ -214,7 +214,7 @@ func validateLabels(labels map[string]string) (causes []rest.Cause) {
 		return []rest.Cause{{Field: "labels", Message: fmt.Sprintf("must have at most %d items", hub.MaxNodeLabels)}}
 	}
 	for _, key := range slices.Sorted(maps.Keys(labels)) {
-		for _, message := range append(validation.IsQualifiedName(key), validation.IsValidLabelValue(labels[key])...) {
+		for _, message := range append(content.IsLabelKey(key), content.IsLabelValue(labels[key])...) {
 			causes = append(causes, rest.Cause{Field: "labels[" + key + "]", Message: message})
 		}
 	}

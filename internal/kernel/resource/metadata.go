@@ -6,6 +6,7 @@ import (
 	"slices"
 	"strings"
 
+	"k8s.io/apimachinery/pkg/api/validate/content"
 	"k8s.io/apimachinery/pkg/util/validation"
 	"k8s.io/apimachinery/pkg/util/validation/field"
 
@@ -123,8 +124,8 @@ func validateLabels(labels map[string]string, path *field.Path) (errs field.Erro
 		return field.ErrorList{field.TooMany(path, len(labels), maxLabels)}
 	}
 	for _, key := range slices.Sorted(maps.Keys(labels)) {
-		errs = append(errs, invalidValue(path, key, validation.IsQualifiedName(key))...)
-		errs = append(errs, invalidValue(path.Key(Truncate(key)), labels[key], validation.IsValidLabelValue(labels[key]))...)
+		errs = append(errs, invalidValue(path, key, content.IsLabelKey(key))...)
+		errs = append(errs, invalidValue(path.Key(Truncate(key)), labels[key], content.IsLabelValue(labels[key]))...)
 	}
 	return errs
 }
@@ -162,7 +163,7 @@ func (k *Info) validateFinalizers(finalizers []string, old *store.Metadata, forc
 		case !strings.Contains(f, "/"):
 			errs = append(errs, field.Invalid(path, Truncate(f), "must be prefixed with a domain, such as example.com/backup"))
 		default:
-			errs = append(errs, invalidValue(path, f, validation.IsQualifiedName(f))...)
+			errs = append(errs, invalidValue(path, f, content.IsLabelKey(f))...)
 		}
 	}
 	for _, f := range old.Finalizers {

@@ -58,7 +58,7 @@ func loginOpenSearch(ctx context.Context, fields *yaml.Node) error {
 	defer client.Close()
 	request, _ := http.NewRequestWithContext(ctx, http.MethodHead, "/", http.NoBody) // cannot fail
 	request.Close = true
-	response, err := client.Client.Perform(request)
+	response, err := client.Client.Stream(request)
 	if err != nil {
 		return fmt.Errorf("send a request: %w", err)
 	}

@@ -9,7 +9,7 @@ import (
 	"slices"
 	"time"
 
-	"k8s.io/apimachinery/pkg/api/validation/path"
+	"k8s.io/apimachinery/pkg/api/validate/content"
 	"k8s.io/apimachinery/pkg/runtime/schema"
 
 	"freehold.dev/freehold/internal/cloud/addon"
@@ -39,7 +39,7 @@ func (r ownerReference) valid() bool {
 		return false
 	}
 	return !slices.ContainsFunc([]string{api.Group, api.Version, r.Name}, func(segment string) bool {
-		return len(path.IsValidPathSegmentName(segment)) > 0
+		return len(content.IsPathSegmentName(segment)) > 0
 	})
 }
 

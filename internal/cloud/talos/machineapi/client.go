@@ -179,7 +179,6 @@ func newClient(address string, secured bool, t *tls.Config, connect Dialer) (*Cl
 		grpc.WithDefaultCallOptions(grpc.MaxCallRecvMsgSize(constants.GRPCMaxMessageSize)),
 		grpc.WithUnaryInterceptor(checkConfigSize),
 		grpc.WithStreamInterceptor(checkStreamedConfigSize),
-		grpc.WithSharedWriteBuffer(true),
 		// To size the windows dynamically, gRPC would follow each response with a ping.
 		grpc.WithStaticStreamWindowSize(receiveWindow),
 		grpc.WithStaticConnWindowSize(receiveWindow),
