@@ -121,15 +121,17 @@ prepare() {
 # uninstrumented lists the libraries whose instrumentation by the race detector would dominate the run time.
 # Do not list a package that uses sync.Map, such as the SQLite driver: the linker may pick its
 # uninstrumented copy of the generic code, and every use of a sync.Map is then reported as a race.
-uninstrumented="modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory crypto/internal/...
+uninstrumented="modernc.org/sqlite/lib modernc.org/libc/... modernc.org/memory crypto/internal/fips140/...
 	golang.org/x/crypto/argon2 golang.org/x/crypto/blowfish golang.org/x/crypto/chacha20 golang.org/x/crypto/scrypt
 	github.com/klauspost/compress/... github.com/ulikunitz/xz/... go.yaml.in/yaml/... gopkg.in/yaml.v3 regexp"
 
 # run_tests RACE GOTESTSUM_FLAGS [GO TEST FLAG...] tests $packages, and prints where the time went.
 run_tests() {
-	race=$1 gotestsum_flags=$2
+	race=$1 gotestsum_flags=$2 experiment=''
 	shift 2
 	if [ "$race" = 1 ]; then
+		# In an uninstrumented package, the specialized allocators would not tell the race detector that memory is reused.
+		experiment=nosizespecializedmalloc
 		for pattern in $uninstrumented; do set -- "-gcflags=$pattern=-dwarf=false -race=false" "$@"; done
 		# Only the last -gcflags that matches a package applies to it, so each repeats the Makefile's -dwarf.
 		# Outside the standard library, inlining (off with -l) adds more compile time than it saves run time.
@@ -140,8 +142,8 @@ run_tests() {
 	need gotestsum
 	# The race detector needs cgo. GOGC speeds up the compiler and the linker, and must not reach the
 	# tests. The linter runs vet.
-	CGO_ENABLED=$race GOGC=400 "$FREEHOLD_GOTESTSUM" --jsonfile "build/$part.json" --packages "$packages" $gotestsum_flags -- \
-		-exec 'env -u GOGC' -count=1 -vet=off "$@" $TEST_FLAGS
+	CGO_ENABLED=$race GOEXPERIMENT=$experiment GOGC=400 "$FREEHOLD_GOTESTSUM" --jsonfile "build/$part.json" --packages "$packages" $gotestsum_flags -- \
+		-exec 'env -u GOGC -u GOEXPERIMENT' -count=1 -vet=off "$@" $TEST_FLAGS
 	result=$?
 	echo "$tests" | MODULE=$module awk -f tools/summary.awk - "build/$part.json" && return $result
 }
