@@ -90,6 +90,9 @@ func (v *value) checkScalar(n *yaml.Node, defined labels) error {
 		return require(isDuration(s), "%.100q is not a duration, such as 500ms, 30s or 1h30m", s)
 	case f.Name == "w" && c.name == "mongodb":
 		return require(s != "0", "an unacknowledged write counts as failed and is repeated forever: use 1 or majority")
+	case f.Name == "dsn":
+		// With this value, lib/pq 1.12 redials forever and without a pause once every host has failed.
+		return require(!strings.Contains(s, "target_session_attrs=prefer-standby"), "target_session_attrs cannot be prefer-standby: use standby or any")
 	case f.Name == "driver":
 		return oneOf(s, sqlDrivers)
 	case f.Name == "algorithm" && c.name == "compress":

@@ -19,6 +19,8 @@ const (
 	bulkTimeout = 90 * time.Second
 	// bulkSize is the size in bytes after which a batch continues in another request.
 	bulkSize = 5 << 20
+	// maxResends limits the client's immediate retries, each of which can duplicate documents without an ID.
+	maxResends = 3
 )
 
 var errOpenSearchAWS = errors.New("aws.enabled: signing requests for AWS is not supported; use basic_auth")
@@ -60,7 +62,7 @@ func newOpenSearchClient(conf *service.ParsedConfig) (*opensearchapi.Client, err
 	transport := http.DefaultTransport.(*http.Transport).Clone()
 	transport.TLSClientConfig = tlsConfig
 	transport.MaxIdleConnsPerHost = transport.MaxIdleConns
-	config := opensearch.Config{Transport: transport}
+	config := opensearch.Config{Transport: transport, MaxRetries: maxResends}
 	for _, u := range getField(&err, conf.FieldURLList, "urls") {
 		config.Addresses = append(config.Addresses, u.String())
 	}

@@ -185,11 +185,12 @@ func TestLintOfResourceDocuments(t *testing.T) {
 		"output_resources: [{label: d, mongodb: {url: 'mongodb://a', database: a, collection: a, write_concern: {w: 0}}}]": "unacknowledged",
 		"- a":                "must be an object",
 		"output: {drop: {}}": "output is not allowed",
-		"input_resources: [{label: d, file_tail: {path: /./a}}]":                                                        "already tailed",
-		"input_resources: [{label: d, file_tail: {path: /b, poll_interval: 0s}}]":                                       "must be positive",
-		"processor_resources: [{label: d, metric: {type: counter, name: a, labels: {a.b: c, a_b: c}}}]":                 "exported as a_b",
-		"output_resources: [{label: d, opensearch: {urls: [a], index: a, action: index, id: a, aws: {enabled: true}}}]": "aws.enabled",
-		"output_resources: [{label: d, elasticsearch: {}}]":                                                             "opensearch",
+		"input_resources: [{label: d, file_tail: {path: /./a}}]":                                                          "already tailed",
+		"input_resources: [{label: d, file_tail: {path: /b, poll_interval: 0s}}]":                                         "must be positive",
+		"processor_resources: [{label: d, metric: {type: counter, name: a, labels: {a.b: c, a_b: c}}}]":                   "exported as a_b",
+		"output_resources: [{label: d, sql_raw: {driver: postgres, dsn: target_session_attrs=prefer-standby, query: a}}]": "prefer-standby",
+		"output_resources: [{label: d, opensearch: {urls: [a], index: a, action: index, id: a, aws: {enabled: true}}}]":   "aws.enabled",
+		"output_resources: [{label: d, elasticsearch: {}}]":                                                               "opensearch",
 	} {
 		if lints := bento.Lint(pipeline + document); len(lints) != 1 || lints[0].Line != 5 || !strings.Contains(lints[0].Message, want) {
 			t.Errorf("%s: lints = %+v, want %q in line 5", document, lints, want)
