@@ -102,6 +102,7 @@ func TestCertificatesAreVerifiedUnlessTheURLSaysOtherwise(t *testing.T) {
 	for url, delivered := range map[string]bool{
 		"https://HOST/hook":                                    false,
 		"https://HOST/hook?skiptlsverify=no":                   false,
+		"https://HOST/hook?insecureskipverify=yes":             false,
 		"https://HOST/hook?skiptlsverify=yes":                  true,
 		"ntfy://HOST/topic":                                    false,
 		"ntfy://HOST/topic?disabletlsverification=yes":         true,

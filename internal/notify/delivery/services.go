@@ -158,6 +158,9 @@ func send(rawURL string, m Message) error {
 		return err
 	}
 	s.SetHTTPClient(newClient(u))
+	if mailer, ok := s.(types.DialContextSetter); ok {
+		mailer.SetDialContext(download.NewTransport(0).DialContext) // refuses the same addresses
+	}
 	params := types.Params{}
 	if titled {
 		params.SetTitle(m.Title)

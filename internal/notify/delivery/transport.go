@@ -5,7 +5,6 @@ import (
 	"fmt"
 	"net/http"
 	"net/url"
-	"slices"
 	"strings"
 
 	"github.com/nicholas-fedor/shoutrrr/pkg/format"
@@ -30,15 +29,18 @@ func (t transport) RoundTrip(r *http.Request) (*http.Response, error) {
 	return response, nil
 }
 
-// skipVerifyKeys are the query parameters with which the services turn off the verification of certificates.
-var skipVerifyKeys = []string{"skiptlsverify", "insecureskipverify", "disabletlsverification"}
+// oldSkipVerifyKeys holds the former names of the query parameter skiptlsverify, by scheme.
+var oldSkipVerifyKeys = map[string]string{"gotify": "insecureskipverify", "ntfy": "disabletlsverification"}
 
 // newClient returns the client for the service of u. It replaces the service's own, and so its TLS settings too.
 func newClient(u *url.URL) *http.Client {
 	config := &tls.Config{}
 	for key, values := range u.Query() {
-		if slices.Contains(skipVerifyKeys, strings.ToLower(key)) {
-			config.InsecureSkipVerify, _ = format.ParseBool(values[0], false)
+		key = strings.ToLower(key)
+		oldKey, hasOldKey := oldSkipVerifyKeys[u.Scheme]
+		isSkipKey := key == "skiptlsverify" || (hasOldKey && key == oldKey)
+		if enabled, _ := format.ParseBool(values[0], false); isSkipKey && enabled {
+			config.InsecureSkipVerify = true
 		}
 	}
 	next := download.NewTransport(0)
