@@ -196,7 +196,11 @@ func (a *attempt) advance(ctx context.Context, next Step, f func(tx store.Tx, p 
 // not run here.
 func (a *attempt) fail(ctx context.Context, cause error) error {
 	fault, permanent := classify(cause)
-	if permanent && a.record.Status.canRollBack() {
+	status := a.record.Status
+	canRollBack := !status.Committed && !status.Step.rollingBack()
+	canRetry := !permanent && status.Step != StepLive && !status.timedOut(a.Now())
+	startsRollback := canRollBack && !canRetry
+	if startsRollback {
 		ctx = headroom.Allow(ctx)
 	} else {
 		ctx = headroom.AllowPart(ctx) // Repeated failures must leave space for deletions.
@@ -210,17 +214,13 @@ func (a *attempt) fail(ctx context.Context, cause error) error {
 			fault.Reason = metalv1.ReasonSourceRefused
 		}
 		p.Retry.Fault = fault
-		canRetry := !permanent && p.Step != StepLive && !p.timedOut(a.Now())
-		if canRetry || !p.canRollBack() {
+		if !startsRollback {
 			return nil
 		}
 		p.Failure = &fault
 		return rollBack(tx, r)
 	})
 }
-
-// canRollBack reports whether a failure may start the rollback.
-func (p Progress) canRollBack() bool { return !p.Committed && !p.Step.rollingBack() }
 
 // sourceRefused reports whether err is the source's own failure. In other steps, and with a rejected
 // grant, an error from the source may be caused by the destination.
