@@ -300,11 +300,8 @@ func editVariables(content string, edits []variableEdit) (string, error) {
 		value.Style = yaml.DoubleQuotedStyle
 		value.Value = *edit.value
 	}
-	var out strings.Builder
-	encoder := yaml.NewEncoder(&out)
-	encoder.SetIndent(2)
-	err := cmp.Or(encoder.Encode(&doc), encoder.Close())
-	return out.String(), err
+	out, err := yaml.Dump(&doc, yaml.WithV3Defaults(), yaml.WithIndent(2), yaml.WithLineWidth(-1))
+	return string(out), err
 }
 
 // ensureKey returns the index of key in mapping.Content; the key's value is at the next index. A

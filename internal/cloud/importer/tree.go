@@ -33,10 +33,9 @@ func parseTree(text []byte) (t tree, err error) {
 
 func (t tree) encode() (string, error) {
 	var out strings.Builder
-	e := yaml.NewEncoder(&out)
-	e.SetIndent(2)
+	e, _ := yaml.NewDumper(&out, yaml.WithV3Defaults(), yaml.WithIndent(2), yaml.WithLineWidth(-1)) // the options are valid
 	for _, doc := range t {
-		if err := e.Encode(doc); err != nil {
+		if err := e.Dump(doc); err != nil {
 			return "", fmt.Errorf("encode config patch: %w", err)
 		}
 	}

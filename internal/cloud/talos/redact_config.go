@@ -46,15 +46,14 @@ func (r configRedactor) redact(cfg config.Provider) ([]byte, error) {
 	values := encodings(secrets, minEmbedded)
 	replacer := replacerOf(values[:min(len(values), maxEmbedded)], r.placeholder)
 	var out bytes.Buffer
-	e := yaml.NewEncoder(&out)
-	e.SetIndent(4)
+	e, _ := yaml.NewDumper(&out, yaml.WithV3Defaults(), yaml.WithIndent(4), yaml.WithLineWidth(-1)) // the options are valid
 	for _, doc := range docs {
 		eachScalar(doc, func(n *yaml.Node) {
 			if text := replacer.Replace(n.Value); text != n.Value {
 				n.SetString(text)
 			}
 		})
-		if err := e.Encode(doc); err != nil {
+		if err := e.Dump(doc); err != nil {
 			return nil, fmt.Errorf("encode redacted configuration: %w", err)
 		}
 	}
