@@ -48,8 +48,8 @@ func TestHostileCharts(t *testing.T) {
 	for name, c := range map[string]struct{ template, schema, kubernetes, want string }{
 		"harmless":      {template: valid, want: "<nil>"},
 		"memory":        {template: `{{ repeat 4000000000 "a" }}`, want: "memory limit"},
-		"file":          {template: valid, schema: `{"$ref": "file://` + file + `"}`, want: "too many open files"},
-		"network":       {template: valid, schema: `{"$ref": "http://127.0.0.1:1/"}`, want: "too many open files"},
+		"file":          {template: valid, schema: `{"$ref": "file://` + file + `"}`, want: "resolution is not supported"},
+		"network":       {template: valid, schema: `{"$ref": "http://127.0.0.1:1/"}`, want: "resolution is not supported"},
 		"lookups":       {template: `{{ lookup "v1" "Secret" "a" (randAlpha 20) }}`, want: "after 5 rounds"},
 		"quoted value":  {template: `{{ fail (print "bad " .Values.password) }}`, want: "bad …"},
 		"quoted Secret": {template: `{{ fail (toJson (lookup "v1" "Secret" "a" "token")) }}`, want: "withheld"},
