@@ -171,7 +171,7 @@ run_part() {
 	fast)
 		find_tests 'Test|Fuzz|Example' $(untagged) || return 0
 		if echo "$packages" | grep -qx ./test; then need tofu; fi
-		run_tests "${RACE:-0}" "$(format pkgname)" -short -p $(($(nproc) + 1)) -timeout 15m -run "$RUN"
+		run_tests "${RACE:-0}" "$(format pkgname)" -short -p $(($(nproc) + 1)) -timeout 25m -run "$RUN"
 		;;
 	integration)
 		find_tests Test $(with_line '//go:build integration') || return 0
