@@ -12,6 +12,8 @@ import (
 	"strings"
 	"testing"
 
+	"github.com/miekg/dns"
+
 	"freehold.dev/freehold/internal/testkit/wait"
 )
 
@@ -92,6 +94,49 @@ func TestNoServiceFollowsARedirect(t *testing.T) {
 		got := fmt.Sprint(Send(t.Context(), strings.Replace(url, "HOST", host, 1), sample))
 		if !strings.Contains(got, "redirect (302)") || strings.Contains(got, "hunter2") {
 			t.Errorf("%s: got %q, want a refusal and no secret", url, got)
+		}
+	}
+}
+
+// resolveAllNamesTo makes the default resolver return one IPv6 address for every name, until the test ends.
+func resolveAllNamesTo(t *testing.T, address string) {
+	answer := func(conn *dns.Conn) {
+		defer conn.Close()
+		query, err := conn.ReadMsg()
+		if err != nil {
+			return
+		}
+		reply := new(dns.Msg).SetReply(query)
+		reply.Authoritative = true
+		if question := query.Question[0]; question.Qtype == dns.TypeAAAA {
+			header := dns.RR_Header{Name: question.Name, Rrtype: dns.TypeAAAA, Class: dns.ClassINET}
+			reply.Answer = []dns.RR{&dns.AAAA{Hdr: header, AAAA: net.ParseIP(address)}}
+		}
+		_ = conn.WriteMsg(reply)
+	}
+	original := net.DefaultResolver
+	t.Cleanup(func() { net.DefaultResolver = original })
+	net.DefaultResolver = &net.Resolver{PreferGo: true, Dial: func(context.Context, string, string) (net.Conn, error) {
+		client, server := net.Pipe()
+		go answer(&dns.Conn{Conn: server})
+		return client, nil
+	}}
+}
+
+func TestNameOfALinkLocalAddressIsRefused(t *testing.T) {
+	resolveAllNamesTo(t, "fe80::1")
+	for _, name := range []string{"HTTP_PROXY", "HTTPS_PROXY", "http_proxy", "https_proxy"} {
+		t.Setenv(name, "")
+	}
+	for _, url := range []string{
+		"https://metadata.test/hook",
+		"ntfy://metadata.test/topic",
+		"smtp://metadata.test:25/?from=a@b.c&to=a@b.c",
+		"smtp://metadata.test:465/?from=a@b.c&to=a@b.c&encryption=ImplicitTLS",
+	} {
+		// Send would run a child process, which has its own resolver.
+		if got := fmt.Sprint(send(url, sample)); !strings.Contains(got, "metadata addresses are not allowed") {
+			t.Errorf("%s: got %q, want a refusal", url, got)
 		}
 	}
 }
