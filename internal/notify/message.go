@@ -105,7 +105,7 @@ func describeAll(incidents []incident, describe func(incident) string) string {
 }
 
 func describeProblem(i incident) string {
-	text := fmt.Sprintf("%s: %s since %s\nCause: %s", clip(i.Name, maxName), i.last.Health, i.Since.UTC().Format(timeLayout),
+	text := fmt.Sprintf("%s: %s since %s\nCause: %s", clip(i.Name, maxName), i.last.Health, i.began().UTC().Format(timeLayout),
 		clip(cmp.Or(i.last.Message, i.last.Reason), maxLine))
 	for _, cause := range i.last.OtherCauses[:min(len(i.last.OtherCauses), maxOtherCauses)] {
 		text += "\nCause: " + clip(cause, maxOtherCause)

@@ -79,6 +79,8 @@ func (r reasons) failing() bool {
 type problem struct {
 	Name  string    `json:"name"`
 	Since time.Time `json:"since"`
+	// EscalatedAt is when a warning last became a failure, or zero.
+	EscalatedAt time.Time `json:"escalatedAt,omitzero"`
 	// Told holds what has been reported and not resolved.
 	Told       reasons   `json:"told,omitempty"`
 	ToldAt     time.Time `json:"toldAt,omitzero"`
@@ -97,11 +99,33 @@ type problem struct {
 	health meta.Health
 	// goneAt is when the subject was first seen in order again, or zero.
 	goneAt time.Time
-	// untoldFor is the time for which the problem has been news, most recently at newsAt.
-	untoldFor time.Duration
-	newsAt    time.Time
+	// untold measures how long the problem has been news, and untoldFailure how long it has been so as a failure.
+	untold, untoldFailure stopwatch
 	// explainedAt is when the cause last explained the problem.
 	explainedAt time.Time
+}
+
+// stopwatch adds up the intervals in which a condition has held. It starts over after forgetAfter without any.
+type stopwatch struct {
+	total  time.Duration
+	heldAt time.Time
+}
+
+func (s *stopwatch) tick(holds bool, now time.Time) {
+	if holds {
+		s.total += interval
+		s.heldAt = now
+	} else if now.Sub(s.heldAt) >= forgetAfter {
+		s.total = 0
+	}
+}
+
+// began returns when the problem took on its latest health.
+func (p *problem) began() time.Time {
+	if p.last.Health == meta.HealthFailing && p.EscalatedAt.After(p.Since) {
+		return p.EscalatedAt
+	}
+	return p.Since
 }
 
 // isNews reports whether p is in a state that no message accounts for.
@@ -125,10 +149,13 @@ func (p *problem) wasJustTold(now time.Time) bool {
 	return len(p.Told) > 0 && now.Sub(p.ToldAt) < spreadTime
 }
 
-// isDue reports whether p should be reported now. A warning that follows a message waits, because it often passes.
+// isDue reports whether p should be reported now. A failure must last by itself, however old the warning before it is.
+// A warning that follows a message waits, because it often passes.
 func (p *problem) isDue(now time.Time) bool {
-	waits := p.last.Health == meta.HealthWarning && p.wasJustTold(now)
-	return p.isNews() && p.untoldFor > patience && !waits
+	if p.last.Health == meta.HealthFailing {
+		return p.isNews() && p.untoldFailure.total > patience
+	}
+	return p.isNews() && p.untold.total > patience && !p.wasJustTold(now)
 }
 
 func (p *problem) goneFor(now time.Time, d time.Duration) bool {
@@ -190,12 +217,8 @@ func (t *tracker) observe(findings []Finding, complete bool, now time.Time) {
 		if p.isNews() && stillFailing && p.wasJustTold(now) {
 			p.Told.add(&p.last)
 		}
-		if p.isNews() {
-			p.untoldFor += interval
-			p.newsAt = now
-		} else if now.Sub(p.newsAt) >= forgetAfter {
-			p.untoldFor = 0
-		}
+		p.untold.tick(p.isNews(), now)
+		p.untoldFailure.tick(p.isNews() && p.last.Health == meta.HealthFailing, now)
 	}
 }
 
@@ -214,8 +237,12 @@ func (t *tracker) record(f Finding, now time.Time) {
 	undecided := f.Health == meta.HealthProgressing && len(p.Told) > 0
 	switch {
 	case p.present:
-		if len(p.Told) == 0 && p.untoldFor == 0 && p.Cause == "" {
+		if len(p.Told) == 0 && p.untold.total == 0 && p.Cause == "" {
 			p.Since = cmp.Or(f.Since, now)
+		}
+		escalates := p.last.Health == meta.HealthWarning && f.Health == meta.HealthFailing
+		if escalates && p.untoldFailure.total == 0 {
+			p.EscalatedAt = now
 		}
 		p.Name = f.Name
 		p.last = f
@@ -346,7 +373,10 @@ func (t *tracker) announce(now time.Time) (messages []*message) {
 		for _, p := range due {
 			p.Told.add(&p.last)
 			p.ToldAt = now
-			p.untoldFor = 0
+			p.untold = stopwatch{}
+			if p.last.Health == meta.HealthFailing {
+				p.untoldFailure = stopwatch{}
+			}
 			p.detach()
 		}
 	}

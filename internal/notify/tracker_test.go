@@ -221,6 +221,47 @@ func TestBriefProblemsAreIgnored(t *testing.T) {
 	}
 }
 
+func TestBriefFailureDoesNotInheritTheAgeOfAWarning(t *testing.T) {
+	for name, warningLasts := range map[string]time.Duration{"about to be reported": patience, "held back by a message": 10 * time.Minute} {
+		t.Run(name, func(t *testing.T) {
+			l := newTimeline(t)
+			if warningLasts > patience {
+				l.set("tenant", warning, "Paused")
+				l.expect(2*time.Minute, "tenant needs attention")
+			}
+			l.set("tenant", warning, "QuorumAtRisk")
+			l.expect(warningLasts)
+			l.set("tenant", failing, "EtcdUnhealthy")
+			l.expect(30 * time.Second)
+			l.set("tenant", warning, "QuorumAtRisk")
+			contains(t, l.expect(time.Hour, "tenant needs attention"), "warning since 2030-01-01 00:00:10", "QuorumAtRisk")
+		})
+	}
+}
+
+func TestFailureAfterAWarningHasItsOwnStart(t *testing.T) {
+	l := newTimeline(t)
+	l.set("tenant", warning, "QuorumAtRisk")
+	l.expect(time.Hour, "tenant needs attention")
+	l.set("tenant", failing, "EtcdUnhealthy")
+	contains(t, l.expect(time.Hour, "tenant is failing"), "failing since 2030-01-01 01:00:10")
+	l.restart()
+	contains(t, l.expect(reminderTime, "tenant still needs attention"), "failing since 2030-01-01 01:00:10")
+	l.heal("tenant")
+	contains(t, l.expect(time.Hour, "tenant no longer needs attention"), "lasted from 2030-01-01 00:00:10")
+}
+
+func TestFailureThatAlternatesWithAWarningIsReported(t *testing.T) {
+	l := newTimeline(t)
+	for range 20 {
+		l.set("tenant", warning, "QuorumAtRisk")
+		l.pass(50 * time.Second)
+		l.set("tenant", failing, "EtcdUnhealthy")
+		l.pass(interval)
+	}
+	l.expect(0, "tenant needs attention", "tenant is failing")
+}
+
 func TestFlappingCausesFewMessages(t *testing.T) {
 	for _, c := range []struct {
 		down, up time.Duration

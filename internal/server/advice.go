@@ -31,7 +31,7 @@ var advice = map[string]map[string]string{
 		"Drifted":             "An apply repairs the difference automatically, unless it needs approval.",
 		"MachinesMissing":     "Register more machines, or scale the node group down.",
 		"MachinesUnreachable": "Check the power and network of the machines.",
-		"EtcdUnhealthy":       "Recover the control plane, or restore a snapshot.",
+		"EtcdUnhealthy":       "Recover the control-plane machines. Restore a snapshot only if most of them are permanently lost.",
 		"SnapshotsFailing":    "Check why the last snapshot failed.",
 		"RemovalBlocked":      "Recover the machine, or force its deletion if it is lost.",
 		"TeardownBlocked":     "Recover the machine, or force its deletion if it is lost.",
