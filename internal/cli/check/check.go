@@ -95,7 +95,7 @@ type run struct {
 }
 
 // Run checks hosts, and returns the results ordered by host. It deletes what it has created even if ctx is
-// canceled. If only that fails, it returns both the results and an error.
+// canceled. After a cancellation or a failed deletion, it returns both the results and an error.
 func Run(ctx context.Context, c *client.Client, hosts []string, o Options) ([]Result, error) {
 	r := &run{Options: o, client: c, id: strings.ToLower(rand.Text()[:8])}
 	r.pool = sync.OnceValues(func() (*addressPool, error) { return r.defaultPool(ctx) })
@@ -117,11 +117,8 @@ func Run(ctx context.Context, c *client.Client, hosts []string, o Options) ([]Re
 	if err != nil {
 		err = fmt.Errorf("%w; the next run deletes what is left", err)
 	}
-	if interrupted != nil {
-		return nil, cmp.Or(err, interrupted)
-	}
 	slices.SortStableFunc(r.results, func(a, b Result) int { return strings.Compare(a.Host, b.Host) })
-	return r.results, err
+	return r.results, cmp.Or(err, interrupted)
 }
 
 // bootAll returns a guest for each host, whether or not it has booted.
@@ -146,6 +143,8 @@ func (r *run) checkAll(ctx context.Context, c check, guests []*guest) {
 		switch {
 		case slices.Contains(r.Skip, c.name):
 			r.add(Result{g.host, c.name, Skipped, "excluded by --skip"})
+		case ctx.Err() != nil:
+			r.add(Result{g.host, c.name, Skipped, notBegun})
 		case !g.usable:
 			r.add(Result{g.host, c.name, Skipped, "the host has no working guest"})
 		default:
@@ -165,14 +164,19 @@ func (r *run) checkAll(ctx context.Context, c check, guests []*guest) {
 	}
 }
 
-// record runs a check and adds its result, unless ctx is done.
+// notBegun is the detail of the checks that an interruption has prevented.
+const notBegun = "the command was interrupted before this check"
+
+// record runs a check and adds its result. The check counts as skipped if ctx is done before it ends.
 func (r *run) record(ctx context.Context, host, name string, test func(*step) (string, error)) {
 	if ctx.Err() != nil {
+		r.add(Result{host, name, Skipped, notBegun})
 		return
 	}
 	s := &step{r, host + " " + name}
 	detail, err := test(s)
 	if ctx.Err() != nil {
+		r.add(Result{host, name, Skipped, "the command was interrupted during this check"})
 		return
 	}
 	result := Result{host, name, Passed, detail}
