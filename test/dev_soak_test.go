@@ -38,3 +38,14 @@ func TestSandboxPersistsState(t *testing.T) {
 		t.Errorf("stopped with exit code %d", code)
 	}
 }
+
+func TestSecondSandboxSaysThatItTakesTheContext(t *testing.T) {
+	t.Parallel()
+	home := t.TempDir()
+	first := startSandbox(t, home)
+	second := start(t, first.env(), "freehold", "dev", "--data", t.TempDir(), "--listen", "127.0.0.1:0", "--machines", "0")
+	second.AwaitOutput(`"freehold login ` + strings.TrimSuffix(first.ReadyField("api"), "/") + `" reaches it`)
+	if out := first.Output(); strings.Contains(out, "now leads here") {
+		t.Errorf("the first sandbox replaced no context, but printed:\n%s", out)
+	}
+}

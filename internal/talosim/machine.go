@@ -52,7 +52,7 @@ func newMachine(s *Sim, r *record) (*Machine, error) {
 	}
 	for _, port := range []uint16{TalosPort, KubernetesPort} {
 		if !portFree(r.Address, port) {
-			return nil, fmt.Errorf("%s:%d: %w; choose another address for the simulated machine", r.Address, port, syscall.EADDRINUSE)
+			return nil, fmt.Errorf("%s:%d: %w", r.Address, port, syscall.EADDRINUSE)
 		}
 	}
 	m.addr.Store(new(r.Address))

@@ -172,7 +172,7 @@ func (e *embedded) start(ctx context.Context) error {
 	}
 	l, err := new(net.ListenConfig).Listen(ctx, "tcp", cmp.Or(e.lastAddress, e.Listen))
 	if err != nil {
-		return err
+		return fmt.Errorf("%w; choose another address with --nats-listen", err)
 	}
 	stopClients, err := serveClients(ctx, s, l, config, e.Authenticate)
 	if err != nil {

@@ -101,6 +101,7 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	defer sim.Close()
 	return server.Run(ctx, c.Server, func(ctx context.Context, running *server.Server) error {
 		s := &sandbox{Server: running, config: c.Server}
+		notices := simulationNotice + s.describeReplacedContext()
 		token, err := s.register(ctx, sim)
 		if err != nil {
 			return err
@@ -114,7 +115,7 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 			if err := s.PrintReady(out, fields...); err != nil {
 				return err
 			}
-			if _, err := fmt.Fprintf(out, "%s\n%s\n", login, simulationNotice); err != nil {
+			if _, err := fmt.Fprintf(out, "%s\n%s\n", login, notices); err != nil {
 				return err
 			}
 			return s.runLocalNode(ctx, token)
@@ -203,15 +204,35 @@ func (s *sandbox) register(ctx context.Context, sim *talosim.Sim) (enrollmentTok
 	return enrollmentToken, config.Save(path, config.Context{Name: devContext, Server: strings.TrimSuffix(s.URL, "/"), User: devUser, Token: token})
 }
 
+// describeReplacedContext returns a line, preceded by a line break, if the saved context belongs to a sandbox at
+// another address. Otherwise it returns "".
+func (s *sandbox) describeReplacedContext() string {
+	path, err := config.Path(os.Getenv)
+	if err != nil {
+		return "" // register reports it
+	}
+	dev := savedContext(path)
+	if dev.Server == "" || dev.Server == strings.TrimSuffix(s.URL, "/") {
+		return ""
+	}
+	return fmt.Sprintf("\nThe CLI's context %[1]q now leads here instead of to %[2]s. If that sandbox still runs, \"freehold login %[2]s\" reaches it.", devContext, dev.Server)
+}
+
+// savedContext returns the sandbox's context, or the zero value if there is none or it cannot be read.
+func savedContext(path string) config.Context {
+	saved, err := config.Load(path)
+	if err != nil {
+		return config.Context{}
+	}
+	dev, _ := saved.Get(devContext)
+	return dev
+}
+
 // savedToken returns the token of the saved context, or "" if it is invalid or expires soon.
 // Reusing it lets running commands continue across a restart of the sandbox.
 func (s *sandbox) savedToken(ctx context.Context, path string) string {
-	saved, err := config.Load(path)
-	if err != nil {
-		return ""
-	}
-	dev, ok := saved.Get(devContext)
-	if !ok || dev.Token == "" {
+	dev := savedContext(path)
+	if dev.Token == "" {
 		return ""
 	}
 	c, err := s.newClient(dev.Token)
