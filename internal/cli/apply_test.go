@@ -108,6 +108,7 @@ func TestApplyRejectsInvalidManifests(t *testing.T) {
 	server := servertest.New(t)
 	for name, c := range map[string]struct{ content, want string }{
 		"no kind":            {"metadata: {name: a}", "document 1: kind is required"},
+		"pipeline":           {"input: {stdin: {}}\noutput: {drop: {}}", "freehold run stream"},
 		"other kind":         {"kind: Pod\nmetadata: {name: a}", `unknown resource type "Pod"`},
 		"read-only kind":     {"kind: Provider\nmetadata: {name: a}", `providers do not support create`},
 		"unknown field":      {"kind: Tenant\nmetadata: {name: a}\nspecs: {}", `unknown field "specs"`},

@@ -138,9 +138,7 @@ func withSubcommands(cmd *cobra.Command, subcommands ...*cobra.Command) *cobra.C
 // Cobra dispatches "VERB KIND NAME". The verb itself handles "VERB KIND/NAME" by rewriting it.
 func verbCommand(name, short string, kinds []*cobra.Command) *cobra.Command {
 	cmd := &cobra.Command{Use: name + " KIND NAME | KIND/NAME", Short: short, DisableFlagParsing: true}
-	usage := ""
 	for _, kind := range kinds {
-		usage += "\n  freehold " + name + " " + kind.Use
 		if len(kind.Aliases) == 0 {
 			kind.Aliases = []string{kind.Name() + "s"}
 		}
@@ -162,6 +160,10 @@ func verbCommand(name, short string, kinds []*cobra.Command) *cobra.Command {
 		}
 		if len(args) == 0 || slices.Contains(args, "-h") || slices.Contains(args, "--help") {
 			return cmd.Help()
+		}
+		usage := ""
+		for _, kind := range cmd.Commands() { // the caller may have added some
+			usage += "\n  freehold " + name + " " + kind.Use
 		}
 		return cmdutil.Usagef("missing or unsupported resource type; use:%s", usage)
 	}

@@ -148,7 +148,8 @@ func (st Storage) readTLSKey(r store.Reader, root *secrets.Root) (key []byte, er
 		key, err = unsealTLSKey(r, root)
 	}
 	if errors.Is(err, fs.ErrNotExist) || errors.Is(err, store.ErrNotFound) {
-		return nil, errors.New("the server has no self-signed certificate; if it uses --tls-cert and --tls-key, replace those files, which it reloads")
+		return nil, errors.New("the server has no self-signed certificate; with --plain-http, as in the sandbox, it needs none; " +
+			"if it uses --tls-cert and --tls-key, replace those files, which it reloads")
 	}
 	if err != nil {
 		return nil, fmt.Errorf("read the TLS key: %w", err)

@@ -231,7 +231,8 @@ func (a *app) publishFile(ctx context.Context, h client.Hub, f *configFlags, dry
 	case len(bytes.TrimSpace(data)) == 0:
 		return "", "", fmt.Errorf("%s is empty", name)
 	case spec.Engine == "":
-		return "", "", fmt.Errorf("cannot detect the engine of %s, which has no input, output or command; use --engine", name)
+		return "", "", fmt.Errorf("cannot detect the engine of %s, which has no input, output or command; "+
+			`use --engine or, if it is a manifest, "freehold apply"`, name)
 	}
 	from, err := spec.appendResources(a.Env, name, f.resources)
 	if err != nil {

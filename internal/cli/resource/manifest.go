@@ -218,6 +218,9 @@ func (r *Registry) parseDocument(ctx context.Context, source string, data json.R
 
 func (r *Registry) parseObject(ctx context.Context, source string, top map[string]any) (*manifest, error) {
 	kind, _ := top["kind"].(string)
+	if kind == "" && top["input"] != nil {
+		return nil, errors.New(`kind is required; to deploy a pipeline's config, use "freehold run stream NAME --node NODE -f FILE"`)
+	}
 	if kind == "" {
 		return nil, errors.New("kind is required")
 	}
