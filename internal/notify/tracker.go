@@ -21,6 +21,8 @@ const (
 	spreadTime = 15 * time.Minute
 	// catchUpTime is how long a problem may outlast its cause before it is reported by itself.
 	catchUpTime = 5 * time.Minute
+	// demotionHold is how long a reported failure must stay away before the warning that it has left is reported.
+	demotionHold = 30 * time.Minute
 	// relapseTime is how long a recovery is remembered.
 	relapseTime = time.Hour
 	// reminderTime is how long a problem lasts before it is reported again. An expiry is first reported months ahead.
@@ -79,9 +81,9 @@ func (r reasons) failing() bool {
 type problem struct {
 	Name  string    `json:"name"`
 	Since time.Time `json:"since"`
-	// EscalatedAt is when a warning last became a failure, or zero.
+	// EscalatedAt is when a warning turned into the latest failure, or zero. A failure that soon returns counts as one.
 	EscalatedAt time.Time `json:"escalatedAt,omitzero"`
-	// Told holds what has been reported and not resolved.
+	// Told holds what has been reported and not resolved: either failures or warnings, whichever was reported last.
 	Told       reasons   `json:"told,omitempty"`
 	ToldAt     time.Time `json:"toldAt,omitzero"`
 	RemindedAt time.Time `json:"remindedAt,omitzero"`
@@ -99,6 +101,10 @@ type problem struct {
 	health meta.Health
 	// goneAt is when the subject was first seen in order again, or zero.
 	goneAt time.Time
+	// failedAt is when the subject was last seen failing.
+	failedAt time.Time
+	// hidden measures how long the problem has been an effect of a failure that is too brief to be reported.
+	hidden stopwatch
 	// untold measures how long the problem has been news, and untoldFailure how long it has been so as a failure.
 	untold, untoldFailure stopwatch
 	// explainedAt is when the cause last explained the problem.
@@ -120,7 +126,7 @@ func (s *stopwatch) tick(holds bool, now time.Time) {
 	}
 }
 
-// began returns when the problem took on its latest health.
+// began returns when the problem began or, if it is a failure that followed a warning, when that failure did.
 func (p *problem) began() time.Time {
 	if p.last.Health == meta.HealthFailing && p.EscalatedAt.After(p.Since) {
 		return p.EscalatedAt
@@ -130,7 +136,7 @@ func (p *problem) began() time.Time {
 
 // isNews reports whether p is in a state that no message accounts for.
 func (p *problem) isNews() bool {
-	return p.present && !p.Told.cover(&p.last) && !p.Explained.cover(&p.last)
+	return p.present && p.Told[p.last.Reason] != p.last.Health && !p.Explained.cover(&p.last)
 }
 
 // isEffect reports whether p is in a state that follows from its cause.
@@ -149,13 +155,30 @@ func (p *problem) wasJustTold(now time.Time) bool {
 	return len(p.Told) > 0 && now.Sub(p.ToldAt) < spreadTime
 }
 
-// isDue reports whether p should be reported now. A failure must last by itself, however old the warning before it is.
+// isDue reports whether p should be reported now. For a failure, the time spent as a warning does not count.
 // A warning that follows a message waits, because it often passes.
 func (p *problem) isDue(now time.Time) bool {
 	if p.last.Health == meta.HealthFailing {
 		return p.isNews() && p.untoldFailure.total > patience
 	}
-	return p.isNews() && p.untold.total > patience && !p.wasJustTold(now)
+	failureMayReturn := p.Told.failing() && now.Sub(p.failedAt) < demotionHold
+	return p.isNews() && p.untold.total > patience && !p.wasJustTold(now) && !failureMayReturn
+}
+
+// markTold records a message about p. A warning and a failure replace each other, so that the return of either is news.
+func (p *problem) markTold(now time.Time) {
+	isFailure := p.last.Health == meta.HealthFailing
+	if isFailure != p.Told.failing() {
+		p.Told = nil
+	}
+	p.Told.add(&p.last)
+	p.ToldAt = now
+	p.untold = stopwatch{}
+	// Otherwise, the message about a warning would delay that about a failure that alternates with it.
+	if isFailure {
+		p.untoldFailure = stopwatch{}
+	}
+	p.detach()
 }
 
 func (p *problem) goneFor(now time.Time, d time.Duration) bool {
@@ -217,6 +240,7 @@ func (t *tracker) observe(findings []Finding, complete bool, now time.Time) {
 		if p.isNews() && stillFailing && p.wasJustTold(now) {
 			p.Told.add(&p.last)
 		}
+		p.hidden.tick(p.isEffect() && !t.root(p).Told.failing(), now)
 		p.untold.tick(p.isNews(), now)
 		p.untoldFailure.tick(p.isNews() && p.last.Health == meta.HealthFailing, now)
 	}
@@ -240,9 +264,8 @@ func (t *tracker) record(f Finding, now time.Time) {
 		if len(p.Told) == 0 && p.untold.total == 0 && p.Cause == "" {
 			p.Since = cmp.Or(f.Since, now)
 		}
-		escalates := p.last.Health == meta.HealthWarning && f.Health == meta.HealthFailing
-		if escalates && p.untoldFailure.total == 0 {
-			p.EscalatedAt = now
+		if f.Health == meta.HealthFailing {
+			p.noteFailure(now)
 		}
 		p.Name = f.Name
 		p.last = f
@@ -252,6 +275,16 @@ func (t *tracker) record(f Finding, now time.Time) {
 	case p.goneAt.IsZero():
 		p.goneAt = now
 	}
+}
+
+// noteFailure records that the subject is failing now. Call it before p.last is updated.
+func (p *problem) noteFailure(now time.Time) {
+	// After a restart, only Told shows that there was a warning.
+	wasWarning := !p.Told.failing() && (len(p.Told) > 0 || p.last.Health == meta.HealthWarning)
+	if wasWarning && now.Sub(p.failedAt) >= forgetAfter {
+		p.EscalatedAt = now
+	}
+	p.failedAt = now
 }
 
 // root returns the problem at the end of the chain of causes of p, which may be p.
@@ -299,6 +332,8 @@ func (t *tracker) attribute(now time.Time) {
 			return !t.leadsTo(c, p) && t.root(c).isSpreading(now)
 		}
 		switch {
+		case p.hidden.total >= catchUpTime:
+			p.detach()
 		case p.isNews():
 			// A cause that has passed counts too: a VM that has failed over is healthy before its guest is.
 			all := slices.Concat(active, candidates)
@@ -371,13 +406,7 @@ func (t *tracker) announce(now time.Time) (messages []*message) {
 			t.reportedAt = now
 		}
 		for _, p := range due {
-			p.Told.add(&p.last)
-			p.ToldAt = now
-			p.untold = stopwatch{}
-			if p.last.Health == meta.HealthFailing {
-				p.untoldFailure = stopwatch{}
-			}
-			p.detach()
+			p.markTold(now)
 		}
 	}
 	if recovered := t.recovered(now); len(recovered) > 0 && now.Sub(t.resolvedAt) >= patience {

@@ -243,12 +243,46 @@ func TestFailureAfterAWarningHasItsOwnStart(t *testing.T) {
 	l := newTimeline(t)
 	l.set("tenant", warning, "QuorumAtRisk")
 	l.expect(time.Hour, "tenant needs attention")
+	l.restart()
 	l.set("tenant", failing, "EtcdUnhealthy")
 	contains(t, l.expect(time.Hour, "tenant is failing"), "failing since 2030-01-01 01:00:10")
 	l.restart()
 	contains(t, l.expect(reminderTime, "tenant still needs attention"), "failing since 2030-01-01 01:00:10")
 	l.heal("tenant")
 	contains(t, l.expect(time.Hour, "tenant no longer needs attention"), "lasted from 2030-01-01 00:00:10")
+}
+
+func TestEachFailureDuringALastingWarningIsReported(t *testing.T) {
+	for _, reason := range []string{"EtcdUnhealthy", "QuorumAtRisk"} {
+		l := newTimeline(t)
+		l.set("tenant", warning, "QuorumAtRisk")
+		l.expect(time.Hour, "tenant needs attention")
+		for range 3 {
+			l.set("tenant", failing, reason)
+			l.expect(2*time.Minute, "tenant is failing")
+			l.set("tenant", warning, "QuorumAtRisk")
+			l.expect(demotionHold - interval)
+			l.expect(time.Hour, "tenant needs attention")
+			l.restart()
+		}
+	}
+}
+
+func TestCauseThatIsNeverReportedHidesNothing(t *testing.T) {
+	for _, between := range []meta.Health{healthy, warning} {
+		l := newTimeline(t)
+		l.set("host", between, "UnknownVMs")
+		l.pass(time.Hour)
+		l.sent = nil
+		l.set("vm", failing, "BootFailed", "host")
+		for range 5 {
+			l.set("host", failing, "Unreachable")
+			l.pass(interval)
+			l.set("host", between, "UnknownVMs")
+			l.pass(170 * time.Second)
+		}
+		l.expect(0, "vm is failing")
+	}
 }
 
 func TestFailureThatAlternatesWithAWarningIsReported(t *testing.T) {
