@@ -150,13 +150,12 @@ func TestCheckReportsATimeout(t *testing.T) {
 func TestInterruptedCheckPrintsItsResults(t *testing.T) {
 	withHosts(t, func(t *testing.T, s *shell, r *atlastest.Region) {
 		neverBoot(r)
-		s.ok("cordon", "host", "h2")
-		running := s.background("check", "hosts", "--image", "debian", "--parallel", "2")
-		running.err.await(t, "h2 boot: skipped")
+		r.AddHost("full", atlastest.Capacity(512))
+		running := s.background("check", "hosts", "--image", "debian", "--parallel", "1")
 		running.err.await(t, "waiting for the guest to boot")
 		running.interrupt()
 		running.exits(t, 130)
-		has(t, running.out.String(), "interrupted during this check", "interrupted before this check", "host h2 is cordoned")
+		has(t, running.out.String(), "host full lacks", "interrupted during this check", "interrupted before this check")
 	})
 }
 

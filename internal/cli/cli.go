@@ -162,7 +162,8 @@ func verbCommand(name, short string, kinds []*cobra.Command) *cobra.Command {
 			return cmd.Help()
 		}
 		usage := ""
-		for _, kind := range cmd.Commands() { // the caller may have added some
+		// Include the subcommands that were added after verbCommand returned.
+		for _, kind := range cmd.Commands() {
 			usage += "\n  freehold " + name + " " + kind.Use
 		}
 		return cmdutil.Usagef("missing or unsupported resource type; use:%s", usage)

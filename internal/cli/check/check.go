@@ -95,7 +95,7 @@ type run struct {
 }
 
 // Run checks hosts, and returns the results ordered by host. It deletes what it has created even if ctx is
-// canceled. After a cancellation or a failed deletion, it returns both the results and an error.
+// canceled. Once the checks have begun, it returns the results even together with an error.
 func Run(ctx context.Context, c *client.Client, hosts []string, o Options) ([]Result, error) {
 	r := &run{Options: o, client: c, id: strings.ToLower(rand.Text()[:8])}
 	r.pool = sync.OnceValues(func() (*addressPool, error) { return r.defaultPool(ctx) })
@@ -143,8 +143,6 @@ func (r *run) checkAll(ctx context.Context, c check, guests []*guest) {
 		switch {
 		case slices.Contains(r.Skip, c.name):
 			r.add(Result{g.host, c.name, Skipped, "excluded by --skip"})
-		case ctx.Err() != nil:
-			r.add(Result{g.host, c.name, Skipped, notBegun})
 		case !g.usable:
 			r.add(Result{g.host, c.name, Skipped, "the host has no working guest"})
 		default:
@@ -164,13 +162,10 @@ func (r *run) checkAll(ctx context.Context, c check, guests []*guest) {
 	}
 }
 
-// notBegun is the detail of the checks that an interruption has prevented.
-const notBegun = "the command was interrupted before this check"
-
 // record runs a check and adds its result. The check counts as skipped if ctx is done before it ends.
 func (r *run) record(ctx context.Context, host, name string, test func(*step) (string, error)) {
 	if ctx.Err() != nil {
-		r.add(Result{host, name, Skipped, notBegun})
+		r.add(Result{host, name, Skipped, "the command was interrupted before this check"})
 		return
 	}
 	s := &step{r, host + " " + name}
