@@ -101,8 +101,12 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 	defer sim.Close()
 	return server.Run(ctx, c.Server, func(ctx context.Context, running *server.Server) error {
 		s := &sandbox{Server: running, config: c.Server}
-		notices := simulationNotice + s.describeReplacedContext()
-		token, err := s.register(ctx, sim)
+		path, err := config.Path(os.Getenv)
+		if err != nil {
+			return err
+		}
+		previous := savedContext(path)
+		token, err := s.register(ctx, sim, path, previous)
 		if err != nil {
 			return err
 		}
@@ -115,7 +119,7 @@ func Run(ctx context.Context, c Config, out io.Writer) error {
 			if err := s.PrintReady(out, fields...); err != nil {
 				return err
 			}
-			if _, err := fmt.Fprintf(out, "%s\n%s\n", login, notices); err != nil {
+			if _, err := fmt.Fprintf(out, "%s\n%s\n", login, s.notices(previous)); err != nil {
 				return err
 			}
 			return s.runLocalNode(ctx, token)
@@ -173,14 +177,10 @@ func startMachines(c Config) (*talosim.Sim, error) {
 	return sim, nil
 }
 
-// register registers the machines and the local node, and saves the client's context. It returns
-// the node's enrollment token.
-func (s *sandbox) register(ctx context.Context, sim *talosim.Sim) (enrollmentToken string, err error) {
-	path, err := config.Path(os.Getenv)
-	if err != nil {
-		return "", err
-	}
-	token := s.savedToken(ctx, path)
+// register registers the machines and the local node, and replaces the context previous in the client's
+// configuration file at path. It returns the node's enrollment token.
+func (s *sandbox) register(ctx context.Context, sim *talosim.Sim, path string, previous config.Context) (enrollmentToken string, err error) {
+	token := s.savedToken(ctx, previous)
 	if token == "" {
 		if token, err = s.newToken(ctx); err != nil {
 			return "", err
@@ -204,18 +204,13 @@ func (s *sandbox) register(ctx context.Context, sim *talosim.Sim) (enrollmentTok
 	return enrollmentToken, config.Save(path, config.Context{Name: devContext, Server: strings.TrimSuffix(s.URL, "/"), User: devUser, Token: token})
 }
 
-// describeReplacedContext returns a line, preceded by a line break, if the saved context belongs to a sandbox at
-// another address. Otherwise it returns "".
-func (s *sandbox) describeReplacedContext() string {
-	path, err := config.Path(os.Getenv)
-	if err != nil {
-		return "" // register reports it
+// notices returns the lines that follow the console's login. replaced is the context that the sandbox has overwritten.
+func (s *sandbox) notices(replaced config.Context) string {
+	if replaced.Server == "" || replaced.Server == strings.TrimSuffix(s.URL, "/") {
+		return simulationNotice
 	}
-	dev := savedContext(path)
-	if dev.Server == "" || dev.Server == strings.TrimSuffix(s.URL, "/") {
-		return ""
-	}
-	return fmt.Sprintf("\nThe CLI's context %[1]q now leads here instead of to %[2]s. If that sandbox still runs, \"freehold login %[2]s\" reaches it.", devContext, dev.Server)
+	const format = `The CLI's context %[1]q now leads here instead of to %[2]s. If that sandbox still runs, "freehold login %[2]s" reaches it.`
+	return simulationNotice + "\n" + fmt.Sprintf(format, devContext, replaced.Server)
 }
 
 // savedContext returns the sandbox's context, or the zero value if there is none or it cannot be read.
@@ -230,8 +225,7 @@ func savedContext(path string) config.Context {
 
 // savedToken returns the token of the saved context, or "" if it is invalid or expires soon.
 // Reusing it lets running commands continue across a restart of the sandbox.
-func (s *sandbox) savedToken(ctx context.Context, path string) string {
-	dev := savedContext(path)
+func (s *sandbox) savedToken(ctx context.Context, dev config.Context) string {
 	if dev.Token == "" {
 		return ""
 	}
