@@ -26,10 +26,21 @@ func (s *shim) startTied() error {
 	// The child creates its group during the fork, which cannot be preempted. Serving that call takes a
 	// second processor, and a garbage collection would wait for the fork forever.
 	runtime.GOMAXPROCS(2)
-	gcPercent := debug.SetGCPercent(-1)
-	defer debug.SetGCPercent(gcPercent)
+	resume := pauseGarbageCollector()
+	defer resume()
 	go calls.serve(tiedGroups{}.prepare)
 	return s.start()
+}
+
+// pauseGarbageCollector returns once no collection is running or about to start.
+func pauseGarbageCollector() (resume func()) {
+	percent := debug.SetGCPercent(-1)
+	// Another goroutine may already have decided to collect. An explicit collection waits for that one.
+	runtime.GC()
+	// A collection wakes its waiters before its last step, which interrupts every processor.
+	// ReadMemStats stops the world, and therefore waits for that step.
+	runtime.ReadMemStats(new(runtime.MemStats))
+	return func() { debug.SetGCPercent(percent) }
 }
 
 // tiedGroups holds a pipe for each process group that the kernel kills when this process dies.

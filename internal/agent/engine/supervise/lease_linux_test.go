@@ -6,6 +6,8 @@ import (
 	"os"
 	"path/filepath"
 	"runtime"
+	"runtime/debug"
+	"runtime/metrics"
 	"strconv"
 	"strings"
 	"syscall"
@@ -130,6 +132,38 @@ func TestGroupsWorkUnderLease(t *testing.T) {
 	_, p := start(t, program)
 	if exit := done(t, p); exit.Code != 7 {
 		t.Errorf("exit = %+v, want code 7", exit)
+	}
+}
+
+// garbage makes the allocations of makeGarbage escape to the heap.
+var garbage []byte
+
+// makeGarbage keeps the garbage collector busy in the background, until it is disabled.
+func makeGarbage() {
+	debug.SetGCPercent(1)
+	go func() {
+		percent := []metrics.Sample{{Name: "/gc/gogc:percent"}}
+		for metrics.Read(percent); percent[0].Value.Uint64() == 1; metrics.Read(percent) {
+			garbage = make([]byte, 1<<20)
+		}
+	}()
+}
+
+func TestLeasedRunStartsDuringGarbageCollection(t *testing.T) {
+	t.Parallel()
+	s, err := supervise.New(supervise.Config{Command: testkit.ReexecCommand("supervise-with-garbage"), Dir: t.TempDir()})
+	if err != nil {
+		t.Fatal(err)
+	}
+	for range 20 {
+		program := shell(token(t), "true", func(string, string) {})
+		program.Lease = leaseFor(time.Hour)
+		p, err := s.Start(t.Context(), program)
+		if err != nil {
+			t.Fatal(err)
+		}
+		done(t, p)
+		p.Release()
 	}
 }
 

@@ -24,6 +24,9 @@ func TestMain(m *testing.M) {
 		switch os.Args[1] {
 		case "supervise":
 			os.Exit(supervise.Main())
+		case "supervise-with-garbage":
+			makeGarbage()
+			os.Exit(supervise.Main())
 		case "setsid": // setsid(1) is not part of coreutils
 			if _, err := syscall.Setsid(); err == nil {
 				_ = syscall.Exec(os.Args[2], os.Args[2:], os.Environ())
