@@ -11,6 +11,7 @@ import (
 	"github.com/spf13/cobra"
 	"github.com/spf13/pflag"
 
+	"freehold.dev/freehold/client"
 	"freehold.dev/freehold/internal/cli/atlas"
 	"freehold.dev/freehold/internal/cli/check"
 	"freehold.dev/freehold/internal/cli/cloud"
@@ -19,6 +20,7 @@ import (
 	"freehold.dev/freehold/internal/cli/hub"
 	"freehold.dev/freehold/internal/cli/resource"
 	"freehold.dev/freehold/internal/cli/support"
+	"freehold.dev/freehold/internal/kernel/fspath"
 )
 
 // Options is the process environment of the CLI.
@@ -235,6 +237,9 @@ func Run(ctx context.Context, root *cobra.Command) int {
 	case !errors.Is(err, cmdutil.ErrReported):
 		cmdutil.PrintError(root.ErrOrStderr(), err)
 	}
+	if client.IsUnauthorized(err) {
+		root.PrintErrln("  to log in:", loginCommandFor(cmd))
+	}
 	if errors.As(err, &cmdutil.UsageError{}) {
 		root.PrintErrf("See '%s --help' for usage.\n", cmd.CommandPath())
 	}
@@ -242,4 +247,15 @@ func Run(ctx context.Context, root *cobra.Command) int {
 		return exit.Status
 	}
 	return 1
+}
+
+// loginCommandFor returns the command line that logs in to the server that cmd used.
+func loginCommandFor(cmd *cobra.Command) string {
+	line := "freehold login"
+	for _, name := range []string{"context", "server"} {
+		if flag := cmd.Root().PersistentFlags().Lookup(name); flag != nil && flag.Changed {
+			line += " --" + name + " " + fspath.Quote(flag.Value.String())
+		}
+	}
+	return line
 }

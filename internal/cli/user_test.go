@@ -39,7 +39,7 @@ func TestTokens(t *testing.T) {
 	want(t, s.ok("delete", "token", "nightly"), "token/admin/nightly deleted")
 	has(t, s.fails("apply", "-f", "-"), "freehold create token")
 	want(t, s.ok("get", "tokens", "--user", "admin"))
-	s.fails("whoami", "--token", token)
+	has(t, s.fails("whoami", "--token", token, "--server", s.server.URL), "to log in: freehold login --server '"+s.server.URL+"'")
 	s.fails("delete", "token", "nightly")
 }
 

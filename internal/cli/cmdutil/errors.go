@@ -69,8 +69,6 @@ func explainAPIError(err error, e *client.Error) []string {
 		lines = append(lines, fmt.Sprintf("code %s, request %s", e.Reason, cmp.Or(e.CorrelationID, "unknown")))
 	}
 	switch {
-	case client.IsUnauthorized(e):
-		lines = append(lines, "to log in: freehold login")
 	case client.IsInsufficientRole(e):
 		lines = append(lines, "run 'freehold whoami' to see your role; an admin can change it")
 	case e.Code >= http.StatusInternalServerError && e.CorrelationID != "" && !client.IsNodeUnavailable(e):
