@@ -81,7 +81,8 @@ func (r reasons) failing() bool {
 type problem struct {
 	Name  string    `json:"name"`
 	Since time.Time `json:"since"`
-	// EscalatedAt is when a warning turned into the latest failure, or zero. A failure that soon returns counts as one.
+	// EscalatedAt is when a warning turned into the latest failure, or zero. It does not change if the
+	// failure returns within forgetAfter.
 	EscalatedAt time.Time `json:"escalatedAt,omitzero"`
 	// Told holds what has been reported and not resolved: either failures or warnings, whichever was reported last.
 	Told       reasons   `json:"told,omitempty"`
@@ -90,6 +91,8 @@ type problem struct {
 	// Explained holds what needs no message of its own, because it follows from the problem with the ID Cause.
 	Explained reasons `json:"explained,omitempty"`
 	Cause     string  `json:"cause,omitempty"`
+	// AttributedAt is when Explained or Cause was last extended or replaced.
+	AttributedAt time.Time `json:"attributedAt,omitzero"`
 	// Recoveries counts the reported recoveries that were less than relapseTime apart from a new problem.
 	Recoveries  int       `json:"recoveries,omitempty"`
 	RecoveredAt time.Time `json:"recoveredAt,omitzero"`
@@ -103,7 +106,7 @@ type problem struct {
 	goneAt time.Time
 	// failedAt is when the subject was last seen failing.
 	failedAt time.Time
-	// hidden measures how long the problem has been an effect of a failure that is too brief to be reported.
+	// hidden measures how long the problem has been an effect that no message accounts for.
 	hidden stopwatch
 	// untold measures how long the problem has been news, and untoldFailure how long it has been so as a failure.
 	untold, untoldFailure stopwatch
@@ -146,7 +149,8 @@ func (p *problem) isEffect() bool { return p.present && p.Explained.cover(&p.las
 // it would hide unrelated problems for as long as it lasts. One that has just ended is, because things restart then.
 func (p *problem) isSpreading(now time.Time) bool {
 	if !p.present {
-		return p.last.Health == meta.HealthFailing || p.Told.failing()
+		wasFailure := p.last.Health == meta.HealthFailing || p.Told.failing()
+		return wasFailure && now.Sub(p.failedAt) < catchUpTime
 	}
 	return p.last.Health == meta.HealthFailing && (p.isNews() || now.Sub(p.ToldAt) < spreadTime)
 }
@@ -202,6 +206,9 @@ func newTracker(stored map[string]*problem, now time.Time) *tracker {
 	t := &tracker{problems: map[string]*problem{}}
 	for id, p := range stored {
 		p.explainedAt = now
+		if p.Told.failing() {
+			p.failedAt = now
+		}
 		t.problems[id] = p
 	}
 	return t
@@ -240,7 +247,9 @@ func (t *tracker) observe(findings []Finding, complete bool, now time.Time) {
 		if p.isNews() && stillFailing && p.wasJustTold(now) {
 			p.Told.add(&p.last)
 		}
-		p.hidden.tick(p.isEffect() && !t.root(p).Told.failing(), now)
+		// A problem that has been hidden for too long must not find a cause again before it is reported.
+		awaitsReport := p.isNews() && p.hidden.total >= catchUpTime
+		p.hidden.tick(t.isHidden(p) || awaitsReport, now)
 		p.untold.tick(p.isNews(), now)
 		p.untoldFailure.tick(p.isNews() && p.last.Health == meta.HealthFailing, now)
 	}
@@ -293,6 +302,13 @@ func (t *tracker) root(p *problem) *problem {
 		p = t.problems[p.Cause]
 	}
 	return p
+}
+
+// isHidden reports whether p is an effect of a failure that has not been reported, or was reported long before p began.
+func (t *tracker) isHidden(p *problem) bool {
+	root := t.root(p)
+	covered := root.Told.failing() && p.AttributedAt.Sub(root.ToldAt) < spreadTime
+	return p.isEffect() && !covered
 }
 
 // leadsTo reports whether the chain of causes from p, inclusive, contains target.
@@ -356,6 +372,7 @@ func (t *tracker) attribute(now time.Time) {
 func (p *problem) explain(cause string, now time.Time) {
 	p.Cause = cause
 	p.Explained.add(&p.last)
+	p.AttributedAt = now
 	p.explainedAt = now
 }
 

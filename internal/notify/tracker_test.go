@@ -10,8 +10,10 @@ import (
 	"time"
 
 	"github.com/google/go-cmp/cmp"
+	"pgregory.net/rapid"
 
 	"freehold.dev/freehold/api/meta"
+	"freehold.dev/freehold/internal/testkit/property"
 )
 
 const (
@@ -285,6 +287,72 @@ func TestCauseThatIsNeverReportedHidesNothing(t *testing.T) {
 	}
 }
 
+func TestEffectsThatOutlastTheirCauseDoNotHideEachOther(t *testing.T) {
+	l := newTimeline(t)
+	l.set("host", failing, "Unreachable")
+	l.set("a", failing, "HostUnreachable", "host")
+	l.set("b", failing, "HostUnreachable", "host")
+	l.expect(2*time.Minute, "host is failing")
+	l.heal("host")
+	l.set("a", failing, "BootFailed", "host")
+	l.pass(30 * time.Second)
+	l.set("b", failing, "BootFailed", "host")
+	l.expect(10*time.Minute, "host no longer needs attention", "a is failing", "b is failing")
+}
+
+func TestCauseThatKeepsProgressingHidesNothing(t *testing.T) {
+	l := newTimeline(t)
+	l.set("host", failing, "Unreachable")
+	l.set("vm", failing, "HostUnreachable", "host")
+	l.expect(2*time.Minute, "host is failing")
+	l.set("host", progressing, "Starting")
+	l.expect(7*time.Minute, "vm is failing")
+}
+
+func TestOldFlappingCauseHidesNothing(t *testing.T) {
+	l := newTimeline(t)
+	flap := func(d time.Duration) {
+		for range d / time.Minute {
+			l.set("host", failing, "Unreachable")
+			l.pass(30 * time.Second)
+			l.heal("host")
+			l.pass(30 * time.Second)
+		}
+	}
+	flap(time.Hour)
+	l.expect(0, "host is failing")
+	l.set("vm", failing, "BootFailed", "host")
+	flap(2 * time.Minute)
+	l.restart()
+	flap(8 * time.Minute)
+	l.expect(0, "vm is failing")
+}
+
+func TestIntermittentEffectOfABriefCauseIsReported(t *testing.T) {
+	l := newTimeline(t)
+	for step := range 30 * time.Minute / interval {
+		l.heal("host", "vm")
+		if step%13 == 0 {
+			l.set("host", failing, "Unreachable")
+		}
+		if step%3 == 0 {
+			l.set("vm", failing, "BootFailed", "host")
+		}
+		l.pass(interval)
+	}
+	l.expect(0, "vm is failing")
+}
+
+func TestRestartDoesNotHastenTheWarningAfterAFailure(t *testing.T) {
+	l := newTimeline(t)
+	l.set("host", failing, "Unreachable")
+	l.expect(time.Hour, "host is failing")
+	l.set("host", warning, "ClockSkew")
+	l.restart()
+	l.expect(demotionHold - time.Minute)
+	l.expect(2*time.Minute, "host needs attention")
+}
+
 func TestFailureThatAlternatesWithAWarningIsReported(t *testing.T) {
 	l := newTimeline(t)
 	for range 20 {
@@ -355,4 +423,37 @@ func TestManyProblemsShareFewSmallMessages(t *testing.T) {
 			t.Errorf("got the title %q and %d bytes", m.Title, len(m.Body))
 		}
 	}
+}
+
+// After any history, a failure whose causes are in order is reported, and so is the recovery from everything.
+func TestNoHistoryHidesAFailureOrARecovery(t *testing.T) {
+	names := []string{"host", "a", "b", "machine"}
+	needs := map[string][]string{"a": {"host"}, "b": {"host"}, "machine": {"a"}}
+	property.Check(t, func(rt *rapid.T) {
+		l := newTimeline(t)
+		l.heal(names...)
+		for range rapid.IntRange(1, 30).Draw(rt, "steps") {
+			name := rapid.SampledFrom(names).Draw(rt, "name")
+			health := rapid.SampledFrom([]meta.Health{failing, warning, progressing, healthy}).Draw(rt, "health")
+			l.set(name, health, rapid.SampledFrom([]string{"X", "Y"}).Draw(rt, "reason"), needs[name]...)
+			l.pass(interval * rapid.SampledFrom([]time.Duration{0, 1, 3, 8, 30, 100}).Draw(rt, "intervals"))
+			if rapid.IntRange(0, 9).Draw(rt, "restart") == 9 {
+				l.restart()
+			}
+		}
+		l.pass(time.Hour)
+		for _, name := range names {
+			hasFailingCause := slices.ContainsFunc(needs[name], func(cause string) bool {
+				return l.findings[cause].Health == failing || l.tracker.problems[cause] != nil && l.tracker.problems[cause].isEffect()
+			})
+			if l.findings[name].Health == failing && !hasFailingCause && !l.tracker.problems[name].Told.failing() {
+				rt.Fatalf("the failure of %s was not reported", name)
+			}
+		}
+		l.heal(names...)
+		l.pass(2 * time.Hour)
+		if len(l.tracker.problems) > 0 {
+			rt.Fatalf("still tracking %v", l.tracker.ids())
+		}
+	})
 }
