@@ -35,11 +35,8 @@ func (s *shim) startTied() error {
 // pauseGarbageCollector returns once no collection is running or about to start.
 func pauseGarbageCollector() (resume func()) {
 	percent := debug.SetGCPercent(-1)
-	// Another goroutine may already have decided to collect. An explicit collection waits for that one.
+	// SetGCPercent does not wait for the last step of a running collection, which interrupts every processor.
 	runtime.GC()
-	// A collection wakes its waiters before its last step, which interrupts every processor.
-	// ReadMemStats stops the world, and therefore waits for that step.
-	runtime.ReadMemStats(new(runtime.MemStats))
 	return func() { debug.SetGCPercent(percent) }
 }
 

@@ -143,7 +143,11 @@ func makeGarbage() {
 	debug.SetGCPercent(1)
 	go func() {
 		percent := []metrics.Sample{{Name: "/gc/gogc:percent"}}
-		for metrics.Read(percent); percent[0].Value.Uint64() == 1; metrics.Read(percent) {
+		for {
+			metrics.Read(percent)
+			if percent[0].Value.Uint64() != 1 {
+				return
+			}
 			garbage = make([]byte, 1<<20)
 		}
 	}()
