@@ -429,6 +429,7 @@ func TestManyProblemsShareFewSmallMessages(t *testing.T) {
 func TestNoHistoryHidesAFailureOrARecovery(t *testing.T) {
 	names := []string{"host", "a", "b", "machine"}
 	needs := map[string][]string{"a": {"host"}, "b": {"host"}, "machine": {"a"}}
+	pauses := []time.Duration{0, interval, 3 * interval, 8 * interval, 30 * interval, 100 * interval}
 	property.Check(t, func(rt *rapid.T) {
 		l := newTimeline(t)
 		l.heal(names...)
@@ -436,7 +437,7 @@ func TestNoHistoryHidesAFailureOrARecovery(t *testing.T) {
 			name := rapid.SampledFrom(names).Draw(rt, "name")
 			health := rapid.SampledFrom([]meta.Health{failing, warning, progressing, healthy}).Draw(rt, "health")
 			l.set(name, health, rapid.SampledFrom([]string{"X", "Y"}).Draw(rt, "reason"), needs[name]...)
-			l.pass(interval * rapid.SampledFrom([]time.Duration{0, 1, 3, 8, 30, 100}).Draw(rt, "intervals"))
+			l.pass(rapid.SampledFrom(pauses).Draw(rt, "pause"))
 			if rapid.IntRange(0, 9).Draw(rt, "restart") == 9 {
 				l.restart()
 			}
