@@ -349,24 +349,36 @@ func TestMigrationWithLostHost(t *testing.T) {
 
 // This test is not parallel, because its guest uses a whole CPU.
 func TestMigrationOfBusyGuest(t *testing.T) {
-	p := newPair(t)
-	spec := p.a.spec(p.address)
-	spec.Compute.MemoryMiB = 192
-	// The journal starts only once the guest is rewriting 16 MiB of memory in a loop.
-	spec.UserData = `#!/bin/sh
-mkdir -p /busy && mount -t tmpfs tmpfs /busy && yes | head -c 16777216 >/busy/a || exit
-while :; do dd if=/busy/a of=/busy/b bs=1M conv=notrunc; done >/dev/null 2>&1 &
+	// The guest rewrites a file in a loop. Its journal starts only after that.
+	const userData = `#!/bin/sh
+mkdir -p /memory /disk && mount -t tmpfs tmpfs /memory && cd %s && yes | head -c %d >a || exit
+while :; do dd if=a of=b bs=1M conv=notrunc,fsync; done >/dev/null 2>&1 &
 wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
 `
-	p.a.create(migratingVM, spec)
-	c := &chaos{pair: p, source: p.a, destination: p.b}
-	c.move(guarantees{keepsRunning: true}, func() *host {
-		request := from(c.source, live)
-		request.ThroughputMiBps = 32
-		t.Log(toJSON(c.destination.migrate(c.id, request, metalv1.MigrationReady)))
-		c.destination.finish(c.id)
-		return c.destination
-	})
+	for _, tt := range []struct {
+		name, directory          string
+		fileMiB, throughputMiBps int
+	}{
+		{"memory", "/memory", 16, 32},
+		{"memory over a slow link", "/memory", 2, 3},
+		{"disk over a slow link", "/disk", 2, 3},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			p := newPair(t)
+			spec := p.a.spec(p.address)
+			spec.Compute.MemoryMiB = 192
+			spec.UserData = fmt.Sprintf(userData, tt.directory, tt.fileMiB<<20)
+			p.a.create(migratingVM, spec)
+			c := &chaos{pair: p, source: p.a, destination: p.b}
+			c.move(guarantees{keepsRunning: true}, func() *host {
+				request := from(c.source, live)
+				request.ThroughputMiBps = tt.throughputMiBps
+				t.Log(toJSON(c.destination.migrate(c.id, request, metalv1.MigrationReady)))
+				c.destination.finish(c.id)
+				return c.destination
+			})
+		})
+	}
 }
 
 // The abort races with the step, which may still be creating files and processes.

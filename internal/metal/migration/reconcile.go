@@ -256,15 +256,12 @@ func isFull(err error) bool { return fsutil.IsFull(err) || errors.Is(err, store.
 // message that is safe to show to clients.
 var ErrTransfer = errors.New("transfer failed")
 
-// ErrLiveTimeout means that a live transfer did not finish within its timeout. It wraps vm.ErrConflict.
-var ErrLiveTimeout = fmt.Errorf("%w: live transfer timed out", vm.ErrConflict)
-
 // ReasonOf returns the reason to report with a fault that err caused, or "" if there is none.
 func ReasonOf(err error) metalv1.FaultReason {
 	switch {
 	case errors.Is(err, errCannotShutDown):
 		return metalv1.ReasonSourceRefused
-	case errors.Is(err, ErrLiveTimeout):
+	case errors.Is(err, vm.ErrLiveTimeout):
 		return metalv1.ReasonLiveTimeout
 	case errors.Is(err, vm.ErrUnsupportedHardware):
 		return metalv1.ReasonUnsupportedHardware

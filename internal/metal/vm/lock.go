@@ -339,6 +339,9 @@ func (d *decision) mustKill() bool {
 	return hold == HoldKilled || appearedAfterStop || abandonedIncoming || obsolete
 }
 
+// ErrLiveTimeout means that a live transfer, or its final pause, did not finish in time. It wraps ErrConflict.
+var ErrLiveTimeout = fmt.Errorf("%w: live transfer timed out", ErrConflict)
+
 // SendOptions configures the outgoing side of a live migration.
 type SendOptions struct {
 	// BytesPerSecond limits the background copying. Zero means no limit.

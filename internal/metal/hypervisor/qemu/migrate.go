@@ -1,6 +1,7 @@
 package qemu
 
 import (
+	"cmp"
 	"context"
 	"errors"
 	"fmt"
@@ -26,8 +27,6 @@ import (
 const (
 	nbdSocket  = "nbd.sock"
 	memoryFile = "memory"
-	// maxPause is the time that QEMU may plan to spend copying memory while the guest is paused.
-	maxPause = 100 * time.Millisecond
 	// switchOverTimeout is how long the guest stays paused for mirrors that have fallen behind.
 	switchOverTimeout = time.Minute
 	// progressInterval is how often a migration is queried between events.
@@ -229,7 +228,7 @@ func socketNames(mirrors []mirror) (names []string) {
 	return append(names, memoryFile)
 }
 
-// mirrorDisks returns once the destination has all disks. Further writes follow in the
+// mirrorDisks returns once the destination has all disks, apart from recent writes, which follow in the
 // background. Do not use the copy mode write-blocking: QEMU 7.2 corrupts its heap if such a mirror
 // fails during a write, which crashes the guest on the source.
 func (m *machine) mirrorDisks(ctx context.Context, mirrors []mirror, o vm.SendOptions) error {
@@ -250,19 +249,25 @@ func (m *machine) mirrorDisks(ctx context.Context, mirrors []mirror, o vm.SendOp
 		if err := m.execute(ctx, "blockdev-mirror", options, nil); err != nil {
 			return err
 		}
-		err := m.await(ctx, func() (bool, error) {
-			p, err := m.mirrorProgress(ctx, mirrors[:i+1])
-			if err != nil {
-				return false, err
-			}
-			o.Progress(p.sent, p.total)
-			return p.ready, nil
-		})
-		if err != nil {
+		if err := m.awaitLastMirror(ctx, mirrors[:i+1], o.Progress); err != nil {
 			return err
 		}
 	}
 	return nil
+}
+
+// awaitLastMirror waits until the last of the mirrors keeps up with the guest.
+func (m *machine) awaitLastMirror(ctx context.Context, mirrors []mirror, progress func(sent, total int64)) error {
+	pace := mirrorPace{since: time.Now()}
+	return m.await(ctx, func() (bool, error) {
+		all, err := m.mirrorProgress(ctx, mirrors)
+		if err != nil {
+			return false, err
+		}
+		progress(all.sent, all.total)
+		last, err := m.mirrorProgress(ctx, mirrors[len(mirrors)-1:])
+		return pace.keepsUp(last, time.Now()), err
+	})
 }
 
 // sendMemory copies memory until QEMU pauses the guest for the switchover. Auto-converge throttles
@@ -272,66 +277,100 @@ func (m *machine) sendMemory(ctx context.Context, mirrors []mirror, o vm.SendOpt
 	if bandwidth == 0 {
 		bandwidth = 1 << 40 // QEMU's default is a limit of 128 MiB/s
 	}
+	downtimeLimit := initialDowntimeLimit
 	err := m.executeAll(ctx,
 		capabilities("events", "pause-before-switchover", "auto-converge"),
 		command{"migrate-set-parameters", object{
-			"max-bandwidth": bandwidth, "downtime-limit": maxPause.Milliseconds(), "cpu-throttle-increment": 20,
+			"max-bandwidth": bandwidth, "downtime-limit": downtimeLimit.Milliseconds(),
+			"cpu-throttle-increment": 20, "max-cpu-throttle": maxThrottlePercent,
 		}},
 		command{"migrate", object{"uri": "fd:" + memoryFile}})
 	if err != nil {
 		return err
 	}
+	var previous migrationInfo
 	return m.await(ctx, func() (bool, error) {
 		disks, err := m.mirrorProgress(ctx, mirrors)
 		if err != nil {
 			return false, err
 		}
 		info, err := m.migration(ctx)
-		if err == nil {
-			sent := disks.sent + info.RAM.Transferred
-			o.Progress(sent, sent+info.RAM.Remaining)
+		if err != nil {
+			return false, err
 		}
-		return info.Status == "pre-switchover", err
+		sent := disks.sent + info.RAM.Transferred
+		o.Progress(sent, sent+info.RAM.Remaining)
+		if info.Status == "pre-switchover" {
+			return true, nil
+		}
+		if next := nextDowntimeLimit(downtimeLimit, previous, info); next != downtimeLimit {
+			downtimeLimit = next
+			err = m.execute(ctx, "migrate-set-parameters", object{"downtime-limit": next.Milliseconds()}, nil)
+		}
+		previous = info
+		return false, err
 	})
 }
 
 // switchOver flushes the mirrors and sends the rest of the paused guest. The destination disconnects the targets.
+// If that takes too long, the error wraps [vm.ErrLiveTimeout], because another attempt would only repeat the pause.
 func (m *machine) switchOver(ctx context.Context, mirrors []mirror) error {
-	ctx, cancel := context.WithTimeout(ctx, switchOverTimeout)
+	ctx, cancel := context.WithTimeoutCause(ctx, switchOverTimeout, &vm.RejectedError{Err: vm.ErrLiveTimeout, Message: fmt.Sprintf(
+		"the disks and the memory were not copied within a pause of %s; reduce the guest's writes, or use mode cold", switchOverTimeout)})
 	defer cancel()
-	var complete, remove []command
+	if err := m.completeMirrors(ctx, mirrors); err != nil {
+		return fmt.Errorf("complete the mirrors: %w", cmp.Or(context.Cause(ctx), err))
+	}
+	if err := m.execute(ctx, "migrate-continue", object{"state": "pre-switchover"}, nil); err != nil {
+		return err
+	}
+	err := m.await(ctx, func() (bool, error) {
+		info, err := m.migration(ctx)
+		return info.Status == "completed", err
+	})
+	if err != nil {
+		return fmt.Errorf("send the rest of the memory: %w", cmp.Or(context.Cause(ctx), err))
+	}
+	return nil
+}
+
+// completeMirrors copies what is left of the disks of a paused guest, and removes the jobs.
+func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror) error {
+	var unlimit, complete, remove []command
 	for _, d := range mirrors {
 		// The rate limit must not prolong the pause.
-		complete = append(complete, command{"block-job-set-speed", object{"device": d.name, "speed": 0}})
-		// Canceling a mirror that is ready completes it without switching to the target.
+		unlimit = append(unlimit, command{"block-job-set-speed", object{"device": d.name, "speed": 0}})
+		// Canceling a mirror that is ready completes it without switching to the target. Before then, it fails the mirror.
 		complete = append(complete, command{"block-job-cancel", object{"device": d.name}})
 		remove = append(remove, command{"job-dismiss", object{"id": d.name}})
+	}
+	if err := m.executeAll(ctx, unlimit...); err != nil {
+		return err
+	}
+	err := m.await(ctx, func() (bool, error) {
+		p, err := m.mirrorProgress(ctx, mirrors)
+		return p.ready, err
+	})
+	if err != nil {
+		return err
 	}
 	if err := m.executeAll(ctx, complete...); err != nil {
 		return err
 	}
-	err := m.await(ctx, func() (bool, error) {
+	err = m.await(ctx, func() (bool, error) {
 		p, err := m.mirrorProgress(ctx, mirrors)
 		return p.concluded, err
 	})
 	if err != nil {
 		return err
 	}
-	if err := m.executeAll(ctx, remove...); err != nil {
-		return err
-	}
-	if err := m.execute(ctx, "migrate-continue", object{"state": "pre-switchover"}, nil); err != nil {
-		return err
-	}
-	return m.await(ctx, func() (bool, error) {
-		info, err := m.migration(ctx)
-		return info.Status == "completed", err
-	})
+	return m.executeAll(ctx, remove...)
 }
 
-// mirrorProgress sums up mirror jobs. A flag is set if all jobs are in that state.
+// mirrorProgress sums up mirror jobs.
 type mirrorProgress struct {
-	sent, total      int64
+	sent, total int64
+	// ready and concluded are set if all jobs are in that state.
 	ready, concluded bool
 }
 
@@ -359,11 +398,13 @@ func (m *machine) mirrorProgress(ctx context.Context, mirrors []mirror) (mirrorP
 }
 
 type migrationInfo struct {
-	Status string `json:"status"`
-	Error  string `json:"error-desc"`
-	RAM    struct {
+	Status          string `json:"status"`
+	Error           string `json:"error-desc"`
+	ThrottlePercent int    `json:"cpu-throttle-percentage"`
+	RAM             struct {
 		Transferred int64 `json:"transferred"`
 		Remaining   int64 `json:"remaining"`
+		DirtySyncs  int64 `json:"dirty-sync-count"`
 	} `json:"ram"`
 }
 

@@ -140,7 +140,7 @@ func (s *Server) OfferLive(ref migration.Ref, req metalv1.StreamRequest, begin, 
 			}
 		})
 		timeout := liveTimeout(req)
-		ctx, cancel := context.WithTimeoutCause(l.ctx, timeout, &vm.RejectedError{Err: migration.ErrLiveTimeout, Message: fmt.Sprintf(
+		ctx, cancel := context.WithTimeoutCause(l.ctx, timeout, &vm.RejectedError{Err: vm.ErrLiveTimeout, Message: fmt.Sprintf(
 			"the live transfer did not finish within %s; raise timeout_seconds or throughput_mibps, or use mode cold", timeout)})
 		defer cancel()
 		var pausedAt time.Time
@@ -198,7 +198,7 @@ func errorOf(fault *metalv1.Fault) error {
 	err := &metalclient.Error{Code: fault.Code, Message: fault.Message}
 	switch fault.Reason {
 	case metalv1.ReasonLiveTimeout:
-		return fmt.Errorf("%w: %w", migration.ErrLiveTimeout, err)
+		return fmt.Errorf("%w: %w", vm.ErrLiveTimeout, err)
 	case metalv1.ReasonUnsupportedHardware:
 		return fmt.Errorf("%w: %w", vm.ErrUnsupportedHardware, err)
 	}

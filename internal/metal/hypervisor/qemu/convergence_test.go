@@ -1,0 +1,63 @@
+package qemu
+
+import (
+	"testing"
+	"time"
+)
+
+func TestMirrorPace(t *testing.T) {
+	t.Parallel()
+	const never = -1
+	for _, tt := range []struct {
+		name string
+		// mib returns what has been sent and what is left after a number of seconds.
+		mib        func(second int64) (sent, backlog int64)
+		ready      bool
+		wantSecond int64
+	}{
+		{"ready", func(int64) (int64, int64) { return 0, 0 }, true, 0},
+		{"steady writes", func(s int64) (int64, int64) { return 3 * s, 2 }, false, 10},
+		{"steady writes after a long copy", func(s int64) (int64, int64) { return 10 * s, max(200-10*s, 2) }, false, 26},
+		{"scanning the disk", func(int64) (int64, int64) { return 0, 0 }, false, never},
+		{"stalled near the end", func(s int64) (int64, int64) { return min(100*s, 500), max(530-100*s, 30) }, false, never},
+		{"slowly falling behind", func(s int64) (int64, int64) { return 3 * s, s }, false, never},
+		{"far behind", func(s int64) (int64, int64) { return 100 * s, 33 }, false, never},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			pace := mirrorPace{since: time.Unix(0, 0)}
+			got := int64(never)
+			for second := range int64(60) {
+				sent, backlog := tt.mib(second)
+				if pace.keepsUp(mirrorProgress{sent: sent << 20, total: (sent + backlog) << 20, ready: tt.ready}, time.Unix(second, 0)) {
+					got = second
+					break
+				}
+			}
+			if got != tt.wantSecond {
+				t.Errorf("keeps up after %d s, want %d", got, tt.wantSecond)
+			}
+		})
+	}
+}
+
+func TestNextDowntimeLimit(t *testing.T) {
+	t.Parallel()
+	for _, tt := range []struct {
+		name            string
+		throttlePercent int
+		dirtySyncs      int64
+		limit, want     time.Duration
+	}{
+		{"partly throttled", 80, 1, time.Second, time.Second},
+		{"within a pass", 99, 0, time.Second, time.Second},
+		{"fully throttled", 99, 1, time.Second, 2 * time.Second},
+		{"near the maximum", 99, 1, 2 * time.Second, 3 * time.Second},
+	} {
+		current := migrationInfo{ThrottlePercent: tt.throttlePercent}
+		current.RAM.DirtySyncs = tt.dirtySyncs
+		if got := nextDowntimeLimit(tt.limit, migrationInfo{}, current); got != tt.want {
+			t.Errorf("%s: the limit is %s, want %s", tt.name, got, tt.want)
+		}
+	}
+}
