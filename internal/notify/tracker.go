@@ -110,8 +110,8 @@ type problem struct {
 	hidden stopwatch
 	// untold measures how long the problem has been news, and untoldFailure how long it has been so as a failure.
 	untold, untoldFailure stopwatch
-	// explainedAt is when the cause last explained the problem.
-	explainedAt time.Time
+	// causeActiveAt is when the cause was assigned or last seen active.
+	causeActiveAt time.Time
 }
 
 // stopwatch adds up the intervals in which a condition has held. It starts over after forgetAfter without any.
@@ -205,7 +205,8 @@ type tracker struct {
 func newTracker(stored map[string]*problem, now time.Time) *tracker {
 	t := &tracker{problems: map[string]*problem{}}
 	for id, p := range stored {
-		p.explainedAt = now
+		p.causeActiveAt = now
+		// failedAt is not stored, so assume that the failure lasted until the restart.
 		if p.Told.failing() {
 			p.failedAt = now
 		}
@@ -304,7 +305,7 @@ func (t *tracker) root(p *problem) *problem {
 	return p
 }
 
-// isHidden reports whether p is an effect of a failure that has not been reported, or was reported long before p began.
+// isHidden reports whether p is an effect of a failure that has not been reported, or was reported long before p was attributed to it.
 func (t *tracker) isHidden(p *problem) bool {
 	root := t.root(p)
 	covered := root.Told.failing() && p.AttributedAt.Sub(root.ToldAt) < spreadTime
@@ -358,11 +359,11 @@ func (t *tracker) attribute(now time.Time) {
 			}
 		case !p.isEffect():
 		case slices.Contains(active, p.Cause):
-			p.explainedAt = now
+			p.causeActiveAt = now
 		default:
 			if i := slices.IndexFunc(active, spreading); i >= 0 {
 				p.explain(active[i], now)
-			} else if now.Sub(p.explainedAt) >= catchUpTime {
+			} else if now.Sub(p.causeActiveAt) >= catchUpTime {
 				p.detach()
 			}
 		}
@@ -373,7 +374,7 @@ func (p *problem) explain(cause string, now time.Time) {
 	p.Cause = cause
 	p.Explained.add(&p.last)
 	p.AttributedAt = now
-	p.explainedAt = now
+	p.causeActiveAt = now
 }
 
 // incident is a problem with all that follow from it, directly or not.
