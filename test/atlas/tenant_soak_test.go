@@ -34,8 +34,19 @@ func TestTenantSurvivesDrain(t *testing.T) {
 	host := s.endpointHost(3)
 	drain := proctest.Start(t, s.command("freehold", "drain", "host", host, "--wait", "--timeout", "10m"))
 	requests := 0
+	// The move of the endpoint's address breaks the connection that is open at that moment. Nothing else may fail.
+	interrupted := false
 	for ; drain.Running(); requests++ {
-		if out, ok := nodes(); !ok {
+		endpoint, err := client.LoadBalancers(s.client).Get(t.Context(), "prod-api")
+		s.must(err)
+		moveIsPending := endpoint.Status.Host == host
+		out, ok := nodes()
+		switch {
+		case ok:
+		case moveIsPending && !interrupted:
+			interrupted = true
+			t.Logf("kubectl get nodes while the endpoint moved:\n%s", out)
+		default:
 			t.Errorf("kubectl get nodes during the drain:\n%s", out)
 		}
 	}
