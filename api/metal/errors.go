@@ -42,7 +42,7 @@ type FailureDetail struct {
 type Fault struct {
 	Code    string      `json:"code" doc:"Machine-readable error code, as in error responses."`
 	Message string      `json:"message" doc:"Human-readable description."`
-	Reason  FaultReason `json:"reason,omitempty" enum:"unsupported_hardware,live_timeout,address_in_use,source_refused" doc:"Refines the code conflict: the destination of a migration cannot provide the VM's virtual hardware, the live transfer exceeded timeout_seconds, or something else on the LAN has the VM's public address. With any code, source_refused means that the source of a migration could not lock or snapshot the VM."`
+	Reason  FaultReason `json:"reason,omitempty" enum:"unsupported_hardware,live_timeout,address_in_use,source_refused" doc:"Refines the code conflict: the destination of a migration cannot provide the VM's virtual hardware, the live transfer exceeded timeout_seconds or would pause the guest for too long, or something else on the LAN has the VM's public address. With any code, source_refused means that the source of a migration could not lock or snapshot the VM."`
 	Address netip.Addr  `json:"address,omitzero" doc:"With the reason address_in_use, the address. It may be that of an earlier spec."`
 }
 

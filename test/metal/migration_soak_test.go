@@ -381,6 +381,50 @@ wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
 	}
 }
 
+// This test is not parallel, because its guest uses a whole CPU.
+func TestMigrationOfGuestThatOutrunsLink(t *testing.T) {
+	// A connection to port 9 makes the guest write 400 MiB, bypassing its page cache so that its memory stays the same.
+	const userData = `#!/bin/sh
+mkdir -p /memory && mount -t tmpfs tmpfs /memory && yes | head -c 4194304 >/memory/a || exit
+(nc -l -p 9 && for i in $(seq 100); do dd if=/memory/a of=/burst-$i bs=1M oflag=direct; done) >/dev/null 2>&1 &
+wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
+`
+	p := newPair(t)
+	spec := p.a.spec(p.address)
+	spec.DiskMiB = 640
+	spec.UserData = userData
+	p.a.create(migratingVM, spec)
+	c := &chaos{pair: p, source: p.a, destination: p.b}
+	c.move(guarantees{keepsRunning: true}, func() *host {
+		c.source.namespace.sh(t, "tc qdisc add dev eth0 root tbf rate 32mbit burst 256kb latency 50ms")
+		stopEcho := c.startEcho()
+		c.reach("sending", c.put(from(c.source, live))).send(syscall.SIGCONT)
+		c.destination.untilMigration(c.id, "copies memory", func(m *metalv1.Migration) bool {
+			last := m.Transfers[len(m.Transfers)-1]
+			return !last.Completed && last.TotalMiB > 64
+		})
+		trigger, err := c.outside.dial(t.Context(), "tcp", c.address+":9")
+		if err != nil {
+			t.Fatal(err)
+		}
+		_ = trigger.Close()
+
+		m := c.destination.waitMigration(c.id, metalv1.MigrationFailed)
+		t.Logf("the guest did not answer for %s: %s", stopEcho(), toJSON(m))
+		if m.Error.Reason != metalv1.ReasonLiveTimeout || !strings.Contains(m.Error.Message, "MiB behind") {
+			t.Errorf("want a failure that names the backlog: %s", toJSON(m.Error))
+		}
+		return c.source
+	})
+
+	c.source.namespace.sh(t, "tc qdisc del dev eth0 root")
+	c.move(guarantees{keepsRunning: true}, func() *host {
+		c.destination.migrate(c.id, from(c.source, live), metalv1.MigrationReady)
+		c.destination.finish(c.id)
+		return c.destination
+	})
+}
+
 // The abort races with the step, which may still be creating files and processes.
 func TestMigrationAborts(t *testing.T) {
 	t.Parallel()

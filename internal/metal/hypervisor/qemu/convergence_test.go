@@ -41,6 +41,42 @@ func TestMirrorPace(t *testing.T) {
 	}
 }
 
+func TestMirrorForecast(t *testing.T) {
+	t.Parallel()
+	const never = -1
+	for _, tt := range []struct {
+		name       string
+		backlogMiB int64
+		// copiedMiB returns what has been copied after a pause of a number of seconds.
+		copiedMiB  func(second int64) int64
+		wantSecond int64
+	}{
+		{"fast link", 950, func(s int64) int64 { return 100 * s }, never},
+		{"far behind on a fast link", 1050, func(s int64) int64 { return 100 * s }, 2},
+		{"slow link", 100, func(s int64) int64 { return 4 * s }, 2},
+		{"stalled at first", 200, func(s int64) int64 { return max(100*(s-3), 0) }, never},
+		{"stalled later", 350, func(s int64) int64 { return min(100*s, 200) }, 6},
+		{"small backlog", 32, func(s int64) int64 { return s }, never},
+	} {
+		t.Run(tt.name, func(t *testing.T) {
+			t.Parallel()
+			const sentBeforeMiB = 1000
+			forecast := mirrorForecast{deadline: time.Unix(10, 0)}
+			got := int64(never)
+			for second := range int64(15) {
+				sentMiB := sentBeforeMiB + min(tt.copiedMiB(second), tt.backlogMiB)
+				if forecast.isTooSlow(mirrorProgress{sent: sentMiB << 20, total: (sentBeforeMiB + tt.backlogMiB) << 20}, time.Unix(second, 0)) {
+					got = second
+					break
+				}
+			}
+			if got != tt.wantSecond {
+				t.Errorf("gives up after %d s, want %d", got, tt.wantSecond)
+			}
+		})
+	}
+}
+
 func TestNextDowntimeLimit(t *testing.T) {
 	t.Parallel()
 	for _, tt := range []struct {

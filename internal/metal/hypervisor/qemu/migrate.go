@@ -27,8 +27,8 @@ import (
 const (
 	nbdSocket  = "nbd.sock"
 	memoryFile = "memory"
-	// switchOverTimeout is how long the guest stays paused for mirrors that have fallen behind.
-	switchOverTimeout = time.Minute
+	// switchOverTimeout limits the pause. It exceeds the transfer's heartbeatTimeout, so that a dead peer is reported as such.
+	switchOverTimeout = 15 * time.Second
 	// progressInterval is how often a migration is queried between events.
 	progressInterval = 250 * time.Millisecond
 )
@@ -217,7 +217,7 @@ func (h *Hypervisor) SendLive(ctx context.Context, id string, o vm.SendOptions, 
 	if stopped := m.stoppedAt.Load(); stopped != nil && stopped.After(start) {
 		pausedAt = *stopped
 	}
-	return pausedAt, m.switchOver(ctx, mirrors)
+	return pausedAt, m.switchOver(ctx, mirrors, pausedAt)
 }
 
 // socketNames returns the names under which QEMU gets the sockets of an outgoing migration.
@@ -266,7 +266,10 @@ func (m *machine) awaitLastMirror(ctx context.Context, mirrors []mirror, progres
 		}
 		progress(all.sent, all.total)
 		last, err := m.mirrorProgress(ctx, mirrors[len(mirrors)-1:])
-		return pace.keepsUp(last, time.Now()), err
+		if err != nil {
+			return false, err
+		}
+		return pace.keepsUp(last, time.Now()), nil
 	})
 }
 
@@ -303,7 +306,8 @@ func (m *machine) sendMemory(ctx context.Context, mirrors []mirror, o vm.SendOpt
 		if info.Status == "pre-switchover" {
 			return true, nil
 		}
-		if next := nextDowntimeLimit(downtimeLimit, previous, info); next != downtimeLimit {
+		next := nextDowntimeLimit(downtimeLimit, previous, info)
+		if next != downtimeLimit {
 			downtimeLimit = next
 			err = m.execute(ctx, "migrate-set-parameters", object{"downtime-limit": next.Milliseconds()}, nil)
 		}
@@ -314,28 +318,35 @@ func (m *machine) sendMemory(ctx context.Context, mirrors []mirror, o vm.SendOpt
 
 // switchOver flushes the mirrors and sends the rest of the paused guest. The destination disconnects the targets.
 // If that takes too long, the error wraps [vm.ErrLiveTimeout], because another attempt would only repeat the pause.
-func (m *machine) switchOver(ctx context.Context, mirrors []mirror) error {
-	ctx, cancel := context.WithTimeoutCause(ctx, switchOverTimeout, &vm.RejectedError{Err: vm.ErrLiveTimeout, Message: fmt.Sprintf(
-		"the disks and the memory were not copied within a pause of %s; reduce the guest's writes, or use mode cold", switchOverTimeout)})
+func (m *machine) switchOver(ctx context.Context, mirrors []mirror, pausedAt time.Time) error {
+	ctx, cancel := context.WithDeadlineCause(ctx, pausedAt.Add(switchOverTimeout),
+		pauseTooLong(fmt.Sprintf("the disks and the memory were not copied within a pause of %s", switchOverTimeout)))
 	defer cancel()
-	if err := m.completeMirrors(ctx, mirrors); err != nil {
+	if err := m.completeMirrors(ctx, mirrors, pausedAt); err != nil {
 		return fmt.Errorf("complete the mirrors: %w", cmp.Or(context.Cause(ctx), err))
 	}
-	if err := m.execute(ctx, "migrate-continue", object{"state": "pre-switchover"}, nil); err != nil {
-		return err
-	}
-	err := m.await(ctx, func() (bool, error) {
-		info, err := m.migration(ctx)
-		return info.Status == "completed", err
-	})
-	if err != nil {
+	if err := m.completeMemory(ctx); err != nil {
 		return fmt.Errorf("send the rest of the memory: %w", cmp.Or(context.Cause(ctx), err))
 	}
 	return nil
 }
 
+func pauseTooLong(cause string) error {
+	return &vm.RejectedError{Err: vm.ErrLiveTimeout, Message: cause + "; reduce the guest's writes, raise throughput_mibps, or use mode cold"}
+}
+
+func (m *machine) completeMemory(ctx context.Context) error {
+	if err := m.execute(ctx, "migrate-continue", object{"state": "pre-switchover"}, nil); err != nil {
+		return err
+	}
+	return m.await(ctx, func() (bool, error) {
+		info, err := m.migration(ctx)
+		return info.Status == "completed", err
+	})
+}
+
 // completeMirrors copies what is left of the disks of a paused guest, and removes the jobs.
-func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror) error {
+func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror, pausedAt time.Time) error {
 	var unlimit, complete, remove []command
 	for _, d := range mirrors {
 		// The rate limit must not prolong the pause.
@@ -347,24 +358,33 @@ func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror) error {
 	if err := m.executeAll(ctx, unlimit...); err != nil {
 		return err
 	}
-	err := m.await(ctx, func() (bool, error) {
-		p, err := m.mirrorProgress(ctx, mirrors)
-		return p.ready, err
-	})
-	if err != nil {
+	forecast := &mirrorForecast{deadline: pausedAt.Add(maxMirrorPause)}
+	if err := m.awaitMirrors(ctx, mirrors, forecast, func(p mirrorProgress) bool { return p.ready }); err != nil {
 		return err
 	}
 	if err := m.executeAll(ctx, complete...); err != nil {
 		return err
 	}
-	err = m.await(ctx, func() (bool, error) {
-		p, err := m.mirrorProgress(ctx, mirrors)
-		return p.concluded, err
-	})
-	if err != nil {
+	if err := m.awaitMirrors(ctx, mirrors, forecast, func(p mirrorProgress) bool { return p.concluded }); err != nil {
 		return err
 	}
 	return m.executeAll(ctx, remove...)
+}
+
+// awaitMirrors waits until the mirrors of a paused guest are done, or the forecast shows that they are too slow.
+// Their speed is unknown before the pause, because the rate limit applies until then.
+func (m *machine) awaitMirrors(ctx context.Context, mirrors []mirror, forecast *mirrorForecast, done func(mirrorProgress) bool) error {
+	return m.await(ctx, func() (bool, error) {
+		p, err := m.mirrorProgress(ctx, mirrors)
+		if err != nil {
+			return false, err
+		}
+		if forecast.isTooSlow(p, time.Now()) {
+			return false, pauseTooLong(fmt.Sprintf(
+				"the copy of the disks fell %d MiB behind, which would pause the guest for more than %s", p.backlog()>>20, maxMirrorPause))
+		}
+		return done(p), nil
+	})
 }
 
 // mirrorProgress sums up mirror jobs.
@@ -373,6 +393,9 @@ type mirrorProgress struct {
 	// ready and concluded are set if all jobs are in that state.
 	ready, concluded bool
 }
+
+// backlog returns the number of bytes that are left to copy.
+func (p mirrorProgress) backlog() int64 { return p.total - p.sent }
 
 // mirrorProgress returns the progress of the mirrors, or the error of one that has failed.
 func (m *machine) mirrorProgress(ctx context.Context, mirrors []mirror) (mirrorProgress, error) {
