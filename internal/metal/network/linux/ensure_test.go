@@ -321,7 +321,7 @@ func TestEnsureIsIdempotent(t *testing.T) {
 	}
 	sees := func(ns *namespace, name string) {
 		wait.NoError(t, "a change is seen", func() error {
-			ns.run(t, "ip link set "+name+" alias "+letters(5))
+			ns.run(t, "ip link set "+name+" alias "+uniqueLetters())
 			b, err := os.ReadFile(log)
 			if err == nil && !strings.Contains(string(b), name) {
 				err = fmt.Errorf("%s is not in the output of ip monitor: %q", name, b)

@@ -16,6 +16,7 @@ import (
 	"os/exec"
 	"path/filepath"
 	"strings"
+	"sync/atomic"
 	"testing"
 	"time"
 
@@ -48,10 +49,19 @@ const (
 	hostUplink6, outside6 = "2001:db8:1::10", "2001:db8:1::1"
 )
 
-func letters(n int) string {
-	b := make([]byte, n)
+var (
+	// firstName is random, so that names differ from those that an interrupted run has left behind.
+	firstName = rand.Uint64()
+	namesUsed atomic.Uint64
+)
+
+// uniqueLetters returns four letters that no other test of this process has. Random ones would sometimes collide.
+func uniqueLetters() string {
+	n := firstName + namesUsed.Add(1)
+	b := make([]byte, 4)
 	for i := range b {
-		b[i] = byte('a' + rand.IntN(26))
+		b[i] = byte('a' + n%26)
+		n /= 26
 	}
 	return string(b)
 }
@@ -101,7 +111,7 @@ func newTestHost(t testing.TB) *testHost {
 		// Hosts are isolated from each other.
 		t.Parallel()
 	}
-	m := &testHost{t: t, prefix: "t" + letters(4), baseDir: t.TempDir(), guests: map[int]*guest{}}
+	m := &testHost{t: t, prefix: "t" + uniqueLetters(), baseDir: t.TempDir(), guests: map[int]*guest{}}
 	m.host, m.hostPath = testNamespace(t, "fht"+m.prefix+"h")
 	m.outside, _ = testNamespace(t, "fht"+m.prefix+"o")
 	m.host.run(t, fmt.Sprintf(`ip link set lo up
