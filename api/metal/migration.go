@@ -12,7 +12,7 @@ type MigrationSpec struct {
 	Resize           *Resize       `json:"resize,omitempty" required:"false" doc:"The VM's size on the destination. By default, it keeps its size."`
 	Mode             MigrationMode `json:"mode,omitempty" required:"false" enum:"cold,live" default:"cold" doc:"cold shuts the guest down and boots it on the destination; live moves it while it runs."`
 	ThroughputMiBps  int           `json:"throughput_mibps,omitempty" required:"false" minimum:"0" maximum:"1000000" doc:"Limit on the transfer rate in MiB/s. The default is no limit."`
-	TimeoutSeconds   int           `json:"timeout_seconds,omitempty" required:"false" minimum:"0" maximum:"86400" doc:"How long a live migration may take to move the memory and the disk writes that it mirrors. The default is 900, plus 1 for every 10 MiB of volumes."`
+	TimeoutSeconds   int           `json:"timeout_seconds,omitempty" required:"false" minimum:"0" maximum:"86400" doc:"How long a live migration may take to move the memory and the most recent disk writes. The default is 900, plus 1 for every 10 MiB of volumes."`
 	Grant            string        `json:"grant,omitempty" required:"false" maxLength:"4096" doc:"A migration grant, if the source requires one. A repeated request may replace it."`
 }
 

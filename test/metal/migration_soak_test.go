@@ -381,6 +381,43 @@ wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
 	}
 }
 
+// awaitMemoryCopy waits until the current migration has mirrored the disk and copies the memory.
+func (c *chaos) awaitMemoryCopy() {
+	c.t.Helper()
+	c.destination.untilMigration(c.id, "copies memory", func(m *metalv1.Migration) bool {
+		last := m.Transfers[len(m.Transfers)-1]
+		return !last.Completed && last.TotalMiB > 64
+	})
+}
+
+func TestMigrationWithStalledMirror(t *testing.T) {
+	t.Parallel()
+	c := newChaos(t)
+	c.move(guarantees{keepsRunning: true}, func() *host {
+		spec := from(c.source, live)
+		spec.ThroughputMiBps = 4
+		stopEcho := c.startEcho()
+		c.reach("sending", c.put(spec)).send(syscall.SIGCONT)
+		c.awaitMemoryCopy()
+		// NBD replies are the only packets from the destination that carry more data than a heartbeat.
+		restore := c.source.filter("input", "tcp dport 9002 tcp flags psh ip length > 80 drop")
+		defer restore()
+
+		m := c.destination.waitMigration(c.id, metalv1.MigrationFailed)
+		t.Logf("the guest did not answer for %s: %s", stopEcho(), toJSON(m))
+		if m.Error.Code != metalv1.CodeUnavailable || m.Error.Reason != "" {
+			t.Errorf("want a failure that allows another destination: %s", toJSON(m.Error))
+		}
+		return c.source
+	})
+
+	c.move(guarantees{keepsRunning: true}, func() *host {
+		c.destination.migrate(c.id, from(c.source, live), metalv1.MigrationReady)
+		c.destination.finish(c.id)
+		return c.destination
+	})
+}
+
 // This test is not parallel, because its guest uses a whole CPU.
 func TestMigrationOfGuestThatOutrunsLink(t *testing.T) {
 	// A connection to port 9 makes the guest write 400 MiB, bypassing its page cache so that its memory stays the same.
@@ -399,10 +436,7 @@ wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
 		c.source.namespace.sh(t, "tc qdisc add dev eth0 root tbf rate 32mbit burst 256kb latency 50ms")
 		stopEcho := c.startEcho()
 		c.reach("sending", c.put(from(c.source, live))).send(syscall.SIGCONT)
-		c.destination.untilMigration(c.id, "copies memory", func(m *metalv1.Migration) bool {
-			last := m.Transfers[len(m.Transfers)-1]
-			return !last.Completed && last.TotalMiB > 64
-		})
+		c.awaitMemoryCopy()
 		trigger, err := c.outside.dial(t.Context(), "tcp", c.address+":9")
 		if err != nil {
 			t.Fatal(err)

@@ -339,7 +339,7 @@ func (d *decision) mustKill() bool {
 	return hold == HoldKilled || appearedAfterStop || abandonedIncoming || obsolete
 }
 
-// ErrLiveTimeout means that a live transfer, or its final pause, did not finish in time. It wraps ErrConflict.
+// ErrLiveTimeout means that a live transfer did not finish in time, or would pause the guest for too long. It wraps ErrConflict.
 var ErrLiveTimeout = fmt.Errorf("%w: live transfer timed out", ErrConflict)
 
 // SendOptions configures the outgoing side of a live migration.

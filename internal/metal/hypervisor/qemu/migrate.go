@@ -27,7 +27,7 @@ import (
 const (
 	nbdSocket  = "nbd.sock"
 	memoryFile = "memory"
-	// switchOverTimeout limits the pause. It exceeds the transfer's heartbeatTimeout, so that a dead peer is reported as such.
+	// switchOverTimeout limits the pause.
 	switchOverTimeout = 15 * time.Second
 	// progressInterval is how often a migration is queried between events.
 	progressInterval = 250 * time.Millisecond
@@ -317,10 +317,11 @@ func (m *machine) sendMemory(ctx context.Context, mirrors []mirror, o vm.SendOpt
 }
 
 // switchOver flushes the mirrors and sends the rest of the paused guest. The destination disconnects the targets.
-// If that takes too long, the error wraps [vm.ErrLiveTimeout], because another attempt would only repeat the pause.
+// If the guest has outrun its mirrors, the error wraps [vm.ErrLiveTimeout], because another attempt would only repeat
+// the pause. A copy that stalls is an ordinary failure, because another destination may work.
 func (m *machine) switchOver(ctx context.Context, mirrors []mirror, pausedAt time.Time) error {
 	ctx, cancel := context.WithDeadlineCause(ctx, pausedAt.Add(switchOverTimeout),
-		pauseTooLong(fmt.Sprintf("the disks and the memory were not copied within a pause of %s", switchOverTimeout)))
+		fmt.Errorf("the guest has been paused for %s", switchOverTimeout))
 	defer cancel()
 	if err := m.completeMirrors(ctx, mirrors, pausedAt); err != nil {
 		return fmt.Errorf("complete the mirrors: %w", cmp.Or(context.Cause(ctx), err))
@@ -329,10 +330,6 @@ func (m *machine) switchOver(ctx context.Context, mirrors []mirror, pausedAt tim
 		return fmt.Errorf("send the rest of the memory: %w", cmp.Or(context.Cause(ctx), err))
 	}
 	return nil
-}
-
-func pauseTooLong(cause string) error {
-	return &vm.RejectedError{Err: vm.ErrLiveTimeout, Message: cause + "; reduce the guest's writes, raise throughput_mibps, or use mode cold"}
 }
 
 func (m *machine) completeMemory(ctx context.Context) error {
@@ -380,8 +377,9 @@ func (m *machine) awaitMirrors(ctx context.Context, mirrors []mirror, forecast *
 			return false, err
 		}
 		if forecast.isTooSlow(p, time.Now()) {
-			return false, pauseTooLong(fmt.Sprintf(
-				"the copy of the disks fell %d MiB behind, which would pause the guest for more than %s", p.backlog()>>20, maxMirrorPause))
+			return false, &vm.RejectedError{Err: vm.ErrLiveTimeout, Message: fmt.Sprintf(
+				"the copy of the disks fell %d MiB behind, which would pause the guest for more than %s; "+
+					"reduce the guest's writes, raise throughput_mibps, or use mode cold", p.backlog()>>20, maxMirrorPause)}
 		}
 		return done(p), nil
 	})
