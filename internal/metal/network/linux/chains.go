@@ -5,7 +5,6 @@ import (
 	"context"
 	"errors"
 	"fmt"
-	"math/bits"
 	"os"
 	"os/exec"
 	"regexp"
@@ -111,8 +110,7 @@ func (f *firewall) readTables(host *namespace, own string) error {
 		return fmt.Errorf("list nftables chains: %w", err)
 	}
 	for _, t := range tables {
-		// Package nftables decodes the flags in the wrong byte order.
-		dormant := (t.Flags|bits.ReverseBytes32(t.Flags))&unix.NFT_TABLE_F_DORMANT != 0
+		dormant := t.Flags&nftables.TableFlagDormant != 0
 		if dormant || t.Name == own {
 			continue
 		}

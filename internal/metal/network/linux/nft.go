@@ -22,7 +22,6 @@ type ruleset struct {
 	table *nftables.Table
 	// staticSets are the sets whose elements are fingerprinted. Dynamic sets change on their own.
 	staticSets []string
-	sets       uint32
 	err        error
 }
 
@@ -63,14 +62,7 @@ func (r *ruleset) hook(
 
 func (r *ruleset) set(s *nftables.Set, elements []nftables.SetElement) *nftables.Set {
 	s.Table = r.table
-	// Assign the ID here because the library's global counter is not synchronized.
-	r.sets++
-	s.ID = r.sets
-	r.err = errors.Join(r.err, r.conn.AddSet(s, nil))
-	const maxElements = 1000 // a message holds 64 KiB of them
-	for chunk := range slices.Chunk(elements, maxElements) {
-		r.err = errors.Join(r.err, r.conn.SetAddElements(s, chunk))
-	}
+	r.err = errors.Join(r.err, r.conn.AddSet(s, elements))
 	if !s.Dynamic {
 		r.staticSets = append(r.staticSets, s.Name)
 	}
