@@ -8,6 +8,7 @@ import (
 	"fmt"
 	"log/slog"
 	"math/rand/v2"
+	"net/netip"
 	"os"
 	"os/exec"
 	"path/filepath"
@@ -511,5 +512,27 @@ func TestEnsureAfterSlots(t *testing.T) {
 	out := m.host.run(t, "cat /proc/sys/net/ipv4/conf/eth0/forwarding /proc/sys/net/ipv6/conf/all/forwarding")
 	if strings.Join(strings.Fields(out), "") != "11" {
 		t.Errorf("IPv4 and IPv6 forwarding = %q, want both enabled", out)
+	}
+}
+
+// The elements of such a set take several netlink messages.
+func TestMeshSetsHoldLargeRegion(t *testing.T) {
+	const vms = 10_000
+	var rules guestRules
+	for _, a := range []netip.Addr{netip.MustParseAddr("10.200.0.0"), netip.MustParseAddr("fd00::")} {
+		for range vms {
+			rules.Mesh = append(rules.Mesh, single(a))
+			a = a.Next().Next()
+		}
+	}
+	host := newTestHost(t).host
+	if _, err := host.ensureTable("large", nil, digest(&rules), rules.buildClasses); err != nil {
+		t.Fatal(err)
+	}
+	for set, prefix := range map[string]string{"mesh4": "10.200.", "mesh6": "fd00::"} {
+		listing := host.run(t, "nft list set inet large "+set)
+		if n := strings.Count(listing, prefix); n != vms || strings.ContainsAny(listing, "-/") {
+			t.Errorf("set %s has %d addresses, want %d and no ranges", set, n, vms)
+		}
 	}
 }

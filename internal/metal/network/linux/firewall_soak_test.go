@@ -62,7 +62,7 @@ func TestFirewallFaultsAgreeWithTheKernel(t *testing.T) {
 		"set":                 {setup: dropExcept(`iifname { "eth0", "VETH" } accept`)},
 		"verdict map":         {setup: dropExcept("ct state vmap { established : accept, new : accept }")},
 		"undecoded condition": {setup: nftChain("forward", "accept", `iifname "fh*" rt mtu < 100 drop`)},
-		"unreadable rule":     {setup: dropExcept("ct original ip daddr 192.0.2.0/24 accept")},
+		"conntrack address":   {setup: dropExcept("ct original ip daddr 192.0.2.0/24 accept")},
 		"dormant":             {setup: dropExcept("") + "; nft 'add table inet other { flags dormant; }'"},
 	} {
 		runWithBackends(t, name, c.setup, func(t *testing.T, setup string) {
