@@ -142,9 +142,7 @@ func TestNetworkLostDuringMemoryTransfer(t *testing.T) {
 		id := fmt.Sprint("m", i)
 		p.b.sh(t, "ip link add lan up type bridge")
 		p.b.call(http.StatusAccepted, http.MethodPut, migrationPath(id), request)
-		p.b.untilMigration(id, "sends memory", func(m *metalv1.Migration) bool {
-			return slices.ContainsFunc(m.Transfers, func(t metalv1.Transfer) bool { return t.Sequence > 1 && t.TotalMiB > 64 })
-		})
+		p.b.awaitMemoryCopy(id)
 		p.b.sh(t, c.damage)
 		if m := p.b.waitMigration(id, metalv1.MigrationFailed); !strings.Contains(m.Error.Message, c.want) {
 			t.Errorf("after %q: %s", c.damage, toJSON(m))

@@ -137,6 +137,17 @@ func (c *chaos) reach(step string, request func()) (frozen *host) {
 	return frozen
 }
 
+// awaitMemoryCopy waits until a live migration to h has mirrored the disks and copies the memory.
+func (h *host) awaitMemoryCopy(id string) {
+	h.t.Helper()
+	const firstLiveTransfer, maxMirroredMiB = 2, 64
+	h.untilMigration(id, "copies memory", func(m *metalv1.Migration) bool {
+		return slices.ContainsFunc(m.Transfers, func(t metalv1.Transfer) bool {
+			return t.Sequence >= firstLiveTransfer && t.TotalMiB > maxMirroredMiB
+		})
+	})
+}
+
 // put returns a function that starts the current migration.
 func (c *chaos) put(spec metalv1.MigrationSpec) func() {
 	return func() { c.destination.call(http.StatusAccepted, http.MethodPut, migrationPath(c.id), spec) }

@@ -381,15 +381,6 @@ wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
 	}
 }
 
-// awaitMemoryCopy waits until the current migration has mirrored the disk and copies the memory.
-func (c *chaos) awaitMemoryCopy() {
-	c.t.Helper()
-	c.destination.untilMigration(c.id, "copies memory", func(m *metalv1.Migration) bool {
-		last := m.Transfers[len(m.Transfers)-1]
-		return !last.Completed && last.TotalMiB > 64
-	})
-}
-
 func TestMigrationWithStalledMirror(t *testing.T) {
 	t.Parallel()
 	c := newChaos(t)
@@ -398,7 +389,7 @@ func TestMigrationWithStalledMirror(t *testing.T) {
 		spec.ThroughputMiBps = 4
 		stopEcho := c.startEcho()
 		c.reach("sending", c.put(spec)).send(syscall.SIGCONT)
-		c.awaitMemoryCopy()
+		c.destination.awaitMemoryCopy(c.id)
 		// NBD replies are the only packets from the destination that carry more data than a heartbeat.
 		restore := c.source.filter("input", "tcp dport 9002 tcp flags psh ip length > 80 drop")
 		defer restore()
@@ -436,7 +427,7 @@ wget -q -O /dev/null --post-data= http://127.0.0.1/log?interval=10ms
 		c.source.namespace.sh(t, "tc qdisc add dev eth0 root tbf rate 32mbit burst 256kb latency 50ms")
 		stopEcho := c.startEcho()
 		c.reach("sending", c.put(from(c.source, live))).send(syscall.SIGCONT)
-		c.awaitMemoryCopy()
+		c.destination.awaitMemoryCopy(c.id)
 		trigger, err := c.outside.dial(t.Context(), "tcp", c.address+":9")
 		if err != nil {
 			t.Fatal(err)

@@ -76,9 +76,7 @@ func TestBusyVolumesMigrate(t *testing.T) {
 		slow := from(r.source, live)
 		slow.ThroughputMiBps = 16
 		r.reach("sending", r.put(slow)).send(syscall.SIGCONT)
-		r.destination.untilMigration(r.id, "sends memory", func(m *metalv1.Migration) bool {
-			return m.Transfers[len(m.Transfers)-1].TotalMiB > 64
-		})
+		r.destination.awaitMemoryCopy(r.id)
 		r.destination.signalQEMU(syscall.SIGKILL)
 		r.destination.waitMigration(r.id, metalv1.MigrationFailed)
 		return r.source

@@ -11,6 +11,8 @@ const (
 	maxMirrorPause = 10 * time.Second
 	// mirrorSampleTime is how long it takes to measure their speed.
 	mirrorSampleTime = 2 * time.Second
+	// mirrorStallTime is the time without progress after which they count as stalled.
+	mirrorStallTime = time.Second
 
 	initialDowntimeLimit = 100 * time.Millisecond
 	// maxDowntimeLimit is well below the timeout of QMP commands, because QEMU answers none during the last copy.
@@ -41,29 +43,36 @@ func (m *mirrorPace) keepsUp(p mirrorProgress, now time.Time) bool {
 	return p.ready || (hasSettled && outpacesBacklog)
 }
 
-// mirrorForecast estimates how long the mirrors of a paused guest will take.
+// mirrorForecast estimates how long the mirrors of a paused guest will take. It disregards stalls, because they
+// may end at any moment, and say nothing about the guest.
 type mirrorForecast struct {
-	deadline time.Time
-	// start is the time of the first sample, and sentBefore is the number of bytes sent until then.
-	start      time.Time
-	sentBefore int64
+	// limit is how long the mirrors may take, and elapsed is how long they have taken.
+	limit, elapsed time.Duration
+	// firstSent and lastSent are the bytes sent at the first sample and at the last one, which was reached at advancedAt.
+	firstSent, lastSent int64
+	advancedAt          time.Time
 }
 
-// isTooSlow records the mirrors' progress, and reports whether they will miss the deadline at their speed so far.
+// isTooSlow records the mirrors' progress, and reports whether they will exceed the limit at their speed so far.
 func (f *mirrorForecast) isTooSlow(p mirrorProgress, now time.Time) bool {
-	if f.start.IsZero() {
-		f.start = now
-		f.sentBefore = p.sent
+	if f.advancedAt.IsZero() {
+		f.firstSent = p.sent
+		f.lastSent = p.sent
+		f.advancedAt = now
 	}
-	elapsed := now.Sub(f.start)
-	sent := p.sent - f.sentBefore
-	// A stall may end at any moment, and the time for a small backlog depends more on latency than on speed.
-	isPredictable := elapsed >= mirrorSampleTime && sent > 0 && p.backlog() > maxMirrorBacklogBytes
+	if p.sent == f.lastSent {
+		return false
+	}
+	f.elapsed += min(now.Sub(f.advancedAt), mirrorStallTime)
+	f.lastSent = p.sent
+	f.advancedAt = now
+	// The time for a small backlog depends more on latency than on speed.
+	isPredictable := f.elapsed >= mirrorSampleTime && p.backlog() > maxMirrorBacklogBytes
 	if !isPredictable {
 		return false
 	}
-	bytesPerSecond := float64(sent) / elapsed.Seconds()
-	return float64(p.backlog()) > bytesPerSecond*f.deadline.Sub(now).Seconds()
+	bytesPerSecond := float64(p.sent-f.firstSent) / f.elapsed.Seconds()
+	return float64(p.backlog()) > bytesPerSecond*(f.limit-f.elapsed).Seconds()
 }
 
 // nextDowntimeLimit returns the time that QEMU may plan to spend copying memory while the guest is paused.

@@ -1,6 +1,7 @@
 package qemu
 
 import (
+	"math"
 	"testing"
 	"time"
 )
@@ -46,32 +47,35 @@ func TestMirrorForecast(t *testing.T) {
 	const never = -1
 	for _, tt := range []struct {
 		name       string
-		backlogMiB int64
+		backlogMiB float64
 		// copiedMiB returns what has been copied after a pause of a number of seconds.
-		copiedMiB  func(second int64) int64
-		wantSecond int64
+		copiedMiB  func(second float64) float64
+		wantSecond float64
 	}{
-		{"fast link", 950, func(s int64) int64 { return 100 * s }, never},
-		{"far behind on a fast link", 1050, func(s int64) int64 { return 100 * s }, 2},
-		{"slow link", 100, func(s int64) int64 { return 4 * s }, 2},
-		{"stalled at first", 200, func(s int64) int64 { return max(100*(s-3), 0) }, never},
-		{"stalled later", 350, func(s int64) int64 { return min(100*s, 200) }, 6},
-		{"small backlog", 32, func(s int64) int64 { return s }, never},
+		{"fast link", 950, func(s float64) float64 { return 100 * s }, never},
+		{"far behind on a fast link", 1050, func(s float64) float64 { return 100 * s }, 2},
+		{"slow link", 100, func(s float64) float64 { return 4 * s }, 2},
+		{"slow link with large requests", 100, func(s float64) float64 { return math.Floor(s / 3) }, 6},
+		{"stalled at first", 200, func(s float64) float64 { return max(100*(s-3), 0) }, never},
+		{"stalled later", 350, func(s float64) float64 { return min(100*s, 200) }, never},
+		{"stalled for a while", 500, func(s float64) float64 { return max(min(100*s, 200), 100*(s-8)) }, never},
+		{"small backlog", 32, func(s float64) float64 { return s }, never},
 	} {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			const sentBeforeMiB = 1000
-			forecast := mirrorForecast{deadline: time.Unix(10, 0)}
-			got := int64(never)
-			for second := range int64(15) {
-				sentMiB := sentBeforeMiB + min(tt.copiedMiB(second), tt.backlogMiB)
-				if forecast.isTooSlow(mirrorProgress{sent: sentMiB << 20, total: (sentBeforeMiB + tt.backlogMiB) << 20}, time.Unix(second, 0)) {
-					got = second
+			forecast := mirrorForecast{limit: maxMirrorPause}
+			got := float64(never)
+			for pause := time.Duration(0); pause < switchOverTimeout; pause += progressInterval {
+				sentMiB := sentBeforeMiB + min(tt.copiedMiB(pause.Seconds()), tt.backlogMiB)
+				p := mirrorProgress{sent: int64(sentMiB) << 20, total: int64(sentBeforeMiB+tt.backlogMiB) << 20}
+				if forecast.isTooSlow(p, time.Unix(0, 0).Add(pause)) {
+					got = pause.Seconds()
 					break
 				}
 			}
 			if got != tt.wantSecond {
-				t.Errorf("gives up after %d s, want %d", got, tt.wantSecond)
+				t.Errorf("gives up after %g s, want %g", got, tt.wantSecond)
 			}
 		})
 	}

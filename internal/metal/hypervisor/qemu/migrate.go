@@ -355,7 +355,7 @@ func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror, pausedA
 	if err := m.executeAll(ctx, unlimit...); err != nil {
 		return err
 	}
-	forecast := &mirrorForecast{deadline: pausedAt.Add(maxMirrorPause)}
+	forecast := &mirrorForecast{limit: maxMirrorPause - time.Since(pausedAt)}
 	if err := m.awaitMirrors(ctx, mirrors, forecast, func(p mirrorProgress) bool { return p.ready }); err != nil {
 		return err
 	}
