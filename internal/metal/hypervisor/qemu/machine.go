@@ -415,18 +415,20 @@ func (m *machine) growDisk(ctx context.Context, bytes int64) error {
 }
 
 type job struct {
-	ID     string `json:"id"`
+	ID     string `json:"device"`
 	Status string `json:"status"`
 	Error  string `json:"error"`
+	// IOStatus is "failed" or "nospace" if an I/O error has paused the job.
+	IOStatus string `json:"io-status"`
 	// Current and Total are in bytes.
-	Current int64 `json:"current-progress"`
-	Total   int64 `json:"total-progress"`
+	Current int64 `json:"offset"`
+	Total   int64 `json:"len"`
 }
 
-// findJob returns the job with the given ID, or nil if there is none.
+// findJob returns the block job with the given ID, or nil if there is none.
 func (m *machine) findJob(ctx context.Context, id string) (*job, error) {
 	var jobs []job
-	if err := m.execute(ctx, "query-jobs", nil, &jobs); err != nil {
+	if err := m.execute(ctx, "query-block-jobs", nil, &jobs); err != nil {
 		return nil, err
 	}
 	for _, j := range jobs {

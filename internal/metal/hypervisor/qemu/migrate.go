@@ -10,7 +10,6 @@ import (
 	"os"
 	"path/filepath"
 	"slices"
-	"strings"
 	"syscall"
 	"time"
 
@@ -241,10 +240,12 @@ func (m *machine) mirrorDisks(ctx context.Context, mirrors []mirror, o vm.SendOp
 	}
 	// Copy one disk at a time, because the rate limit applies to each job.
 	for i, d := range mirrors {
-		// Without auto-dismiss, a failed job keeps its error until it is queried.
+		// Without auto-dismiss, a failed job keeps its error until it is queried. An I/O error must only pause the job:
+		// if it ends while QEMU 7.2 is pausing the guest, its filter node leaks, and the disk cannot be mirrored again.
 		options := object{
 			"job-id": d.name, "device": d.node, "target": d.name, "sync": "top",
 			"speed": o.BytesPerSecond, "buf-size": d.bufferBytes, "auto-dismiss": false,
+			"on-source-error": "stop", "on-target-error": "stop",
 		}
 		if err := m.execute(ctx, "blockdev-mirror", options, nil); err != nil {
 			return err
@@ -405,8 +406,10 @@ func (m *machine) mirrorProgress(ctx context.Context, mirrors []mirror) (mirrorP
 			return mirrorProgress{}, err
 		case j == nil:
 			return mirrorProgress{}, fmt.Errorf("mirror %s: the job no longer exists", d.node)
-		case strings.Contains(strings.ToLower(j.Error), syscall.ENOSPC.Error()):
+		case j.IOStatus == "nospace":
 			return mirrorProgress{}, fmt.Errorf("mirror %s: %w", d.node, syscall.ENOSPC)
+		case j.IOStatus == "failed":
+			return mirrorProgress{}, fmt.Errorf("mirror %s: %w", d.node, syscall.EIO)
 		case j.Error != "":
 			return mirrorProgress{}, fmt.Errorf("mirror %s: %s", d.node, j.Error)
 		}
