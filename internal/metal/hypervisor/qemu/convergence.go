@@ -46,14 +46,13 @@ func (m *mirrorPace) keepsUp(p mirrorProgress, now time.Time) bool {
 // mirrorForecast estimates how long the mirrors of a paused guest will take. It disregards stalls, because they
 // may end at any moment, and say nothing about the guest.
 type mirrorForecast struct {
-	// limit is how long the mirrors may take, and elapsed is how long they have taken.
-	limit, elapsed time.Duration
+	elapsed time.Duration
 	// firstSent and lastSent are the bytes sent at the first sample and at the last one, which was reached at advancedAt.
 	firstSent, lastSent int64
 	advancedAt          time.Time
 }
 
-// isTooSlow records the mirrors' progress, and reports whether they will exceed the limit at their speed so far.
+// isTooSlow records the mirrors' progress, and reports whether they will exceed maxMirrorPause at their speed so far.
 func (f *mirrorForecast) isTooSlow(p mirrorProgress, now time.Time) bool {
 	if f.advancedAt.IsZero() {
 		f.firstSent = p.sent
@@ -72,7 +71,7 @@ func (f *mirrorForecast) isTooSlow(p mirrorProgress, now time.Time) bool {
 		return false
 	}
 	bytesPerSecond := float64(p.sent-f.firstSent) / f.elapsed.Seconds()
-	return float64(p.backlog()) > bytesPerSecond*(f.limit-f.elapsed).Seconds()
+	return float64(p.backlog()) > bytesPerSecond*(maxMirrorPause-f.elapsed).Seconds()
 }
 
 // nextDowntimeLimit returns the time that QEMU may plan to spend copying memory while the guest is paused.

@@ -64,7 +64,7 @@ func TestMirrorForecast(t *testing.T) {
 		t.Run(tt.name, func(t *testing.T) {
 			t.Parallel()
 			const sentBeforeMiB = 1000
-			forecast := mirrorForecast{limit: maxMirrorPause}
+			var forecast mirrorForecast
 			got := float64(never)
 			for pause := time.Duration(0); pause < switchOverTimeout; pause += progressInterval {
 				sentMiB := sentBeforeMiB + min(tt.copiedMiB(pause.Seconds()), tt.backlogMiB)

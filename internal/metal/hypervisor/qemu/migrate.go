@@ -324,7 +324,7 @@ func (m *machine) switchOver(ctx context.Context, mirrors []mirror, pausedAt tim
 	ctx, cancel := context.WithDeadlineCause(ctx, pausedAt.Add(switchOverTimeout),
 		fmt.Errorf("the guest has been paused for %s", switchOverTimeout))
 	defer cancel()
-	if err := m.completeMirrors(ctx, mirrors, pausedAt); err != nil {
+	if err := m.completeMirrors(ctx, mirrors); err != nil {
 		return fmt.Errorf("complete the mirrors: %w", cmp.Or(context.Cause(ctx), err))
 	}
 	if err := m.completeMemory(ctx); err != nil {
@@ -344,7 +344,7 @@ func (m *machine) completeMemory(ctx context.Context) error {
 }
 
 // completeMirrors copies what is left of the disks of a paused guest, and removes the jobs.
-func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror, pausedAt time.Time) error {
+func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror) error {
 	var unlimit, complete, remove []command
 	for _, d := range mirrors {
 		// The rate limit must not prolong the pause.
@@ -356,7 +356,7 @@ func (m *machine) completeMirrors(ctx context.Context, mirrors []mirror, pausedA
 	if err := m.executeAll(ctx, unlimit...); err != nil {
 		return err
 	}
-	forecast := &mirrorForecast{limit: maxMirrorPause - time.Since(pausedAt)}
+	forecast := &mirrorForecast{}
 	if err := m.awaitMirrors(ctx, mirrors, forecast, func(p mirrorProgress) bool { return p.ready }); err != nil {
 		return err
 	}
@@ -409,7 +409,7 @@ func (m *machine) mirrorProgress(ctx context.Context, mirrors []mirror) (mirrorP
 		case j.IOStatus == "nospace":
 			return mirrorProgress{}, fmt.Errorf("mirror %s: %w", d.node, syscall.ENOSPC)
 		case j.IOStatus == "failed":
-			return mirrorProgress{}, fmt.Errorf("mirror %s: %w", d.node, syscall.EIO)
+			return mirrorProgress{}, fmt.Errorf("mirror %s: failed to read the disk or to write to the destination", d.node)
 		case j.Error != "":
 			return mirrorProgress{}, fmt.Errorf("mirror %s: %s", d.node, j.Error)
 		}
