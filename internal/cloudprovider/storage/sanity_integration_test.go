@@ -36,7 +36,10 @@ func TestSanity(t *testing.T) {
 	f := newFixture(t, providertest.Simulated())
 	passes := make(chan *cloudprovider.Pass)
 	f.Start(cloudprovider.Controller{Sync: func(ctx context.Context, p *cloudprovider.Pass) error {
-		passes <- p
+		select {
+		case passes <- p:
+		case <-t.Context().Done(): // Another pass may begin before the runner is stopped.
+		}
 		<-t.Context().Done()
 		return nil
 	}})
