@@ -43,9 +43,10 @@ func (m *mirrorPace) keepsUp(p mirrorProgress, now time.Time) bool {
 	return p.ready || (hasSettled && outpacesBacklog)
 }
 
-// mirrorForecast estimates how long the mirrors of a paused guest will take. It disregards stalls, because they
-// may end at any moment, and say nothing about the guest.
+// mirrorForecast estimates how long the mirrors of a paused guest will take. It counts at most mirrorStallTime
+// of each stall, because a stall may end at any moment, and says nothing about the guest.
 type mirrorForecast struct {
+	// elapsed is the time from the first sample to advancedAt, with stalls shortened in that way.
 	elapsed time.Duration
 	// firstSent and lastSent are the bytes sent at the first sample and at the last one, which was reached at advancedAt.
 	firstSent, lastSent int64
