@@ -14,6 +14,7 @@ import (
 	"net/netip"
 	"slices"
 	"strings"
+	"sync"
 	"time"
 
 	"k8s.io/apimachinery/pkg/labels"
@@ -77,10 +78,15 @@ func (m *manifest) digest() string {
 	return hex.EncodeToString(sum[:16])
 }
 
+// gzipWriters holds idle writers. Each has about 1 MiB of buffers, a thousand times the size of a usual manifest.
+var gzipWriters = sync.Pool{New: func() any { return gzip.NewWriter(nil) }}
+
 // encode compresses m, so that the largest valid VM fits in [metalv1.MaxManifest].
 func (m *manifest) encode() (string, error) {
 	var compressed bytes.Buffer
-	w := gzip.NewWriter(&compressed)
+	w := gzipWriters.Get().(*gzip.Writer)
+	defer gzipWriters.Put(w)
+	w.Reset(&compressed)
 	if err := errors.Join(json.NewEncoder(w).Encode(m), w.Close()); err != nil {
 		return "", fmt.Errorf("encode the manifest of VM %s: %w", m.Name, err)
 	}
