@@ -9,12 +9,12 @@ import (
 	"net"
 	"net/netip"
 	"slices"
+	"time"
 
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"github.com/mdlayher/socket"
 	"github.com/vishvananda/netlink"
-	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 
 	"freehold.dev/freehold/internal/metal/network"
@@ -41,8 +41,7 @@ func (n *Network) ensureBalancer(a *attachment, want network.Attachment, mtu int
 	}
 	changed := a.want == nil || digest(a.want.Forwarding) != digest(want.Forwarding)
 	if changed {
-		err := a.ns.deleteMatchingFlows(func(f *netlink.ConntrackFlow) bool { return isMisdirected(f, want.Forwarding) })
-		if err != nil {
+		if err := a.ns.deleteMisdirectedFlows(want.Forwarding); err != nil {
 			return fmt.Errorf("delete the connections to former backends: %w", err)
 		}
 	}
@@ -136,6 +135,28 @@ func dnatToPort(a netip.Addr, port uint16) []expr.Any {
 	}
 }
 
+// handshakeGrace is how long a former backend has to answer a SYN. Clients repeat it after a second (RFC 6298).
+const handshakeGrace = 500 * time.Millisecond
+
+// deleteMisdirectedFlows deletes the entries that lead to former backends. If any awaits the reply to a SYN,
+// it blocks for handshakeGrace, because the backend may be healthy and about to reply.
+func (n *namespace) deleteMisdirectedFlows(f *network.Forwarding) error {
+	hasHandshakes := false
+	err := n.deleteMatchingFlows(func(flow *netlink.ConntrackFlow) bool {
+		misdirected := isMisdirected(flow, f)
+		if misdirected && isUnansweredSYN(flow) {
+			hasHandshakes = true
+			return false
+		}
+		return misdirected
+	})
+	if err != nil || !hasHandshakes {
+		return err
+	}
+	time.Sleep(handshakeGrace)
+	return n.deleteMatchingFlows(func(flow *netlink.ConntrackFlow) bool { return isMisdirected(flow, f) })
+}
+
 // isMisdirected reports whether a client's next packet should choose a backend anew. A UDP client that keeps
 // sending would otherwise stay with a dead one forever. Open TCP connections may finish while their backend responds.
 func isMisdirected(flow *netlink.ConntrackFlow, f *network.Forwarding) bool {
@@ -150,8 +171,7 @@ func isMisdirected(flow *netlink.ConntrackFlow, f *network.Forwarding) bool {
 	}
 	port := f.Ports[i]
 	backend := addrOf(flow.Reverse.SrcIP)
-	tcp, _ := flow.ProtoInfo.(*netlink.ProtoInfoTCP)
-	if tcp != nil && tcp.State != nl.TCP_CONNTRACK_SYN_SENT {
+	if flow.Forward.Protocol == unix.IPPROTO_TCP && !isUnansweredSYN(flow) {
 		return slices.Contains(port.Unreachable, backend)
 	}
 	return !slices.Contains(port.Backends, backend) || flow.Reverse.SrcPort != port.TargetPort

@@ -252,6 +252,13 @@ func (n *namespace) deleteMatchingFlows(match flowFilter) error {
 	})
 }
 
+// isUnansweredSYN reports whether an entry is that of a TCP handshake that awaits the server's reply. The reply can
+// arrive between the listing of the entry and its deletion, which then resets the connection.
+func isUnansweredSYN(f *netlink.ConntrackFlow) bool {
+	tcp, _ := f.ProtoInfo.(*netlink.ProtoInfoTCP)
+	return tcp != nil && tcp.State == nl.TCP_CONNTRACK_SYN_SENT
+}
+
 // staleFlows matches the flows of a VM's addresses, except those that the host translates for
 // another VM.
 type staleFlows metalv1.NetworkSpec

@@ -8,10 +8,13 @@ import (
 	"log/slog"
 	"net"
 	"net/netip"
+	"slices"
 	"strings"
 	"syscall"
 	"testing"
 	"time"
+
+	"github.com/vishvananda/netlink"
 
 	metalv1 "freehold.dev/freehold/api/metal"
 	"freehold.dev/freehold/internal/metal/network"
@@ -31,6 +34,7 @@ func (n *namespace) connectTo(t *testing.T, other *namespace, address string) (c
 	_, port, _ := net.SplitHostPort(l.Addr().String())
 	client, err := n.dial(t.Context(), "tcp", net.JoinHostPort(address, port))
 	if err == nil {
+		_ = l.(*net.TCPListener).SetDeadline(time.Now().Add(wait.Timeout))
 		server, err = l.Accept()
 	}
 	if err != nil {
@@ -38,6 +42,17 @@ func (n *namespace) connectTo(t *testing.T, other *namespace, address string) (c
 	}
 	t.Cleanup(func() { client.Close(); server.Close() })
 	return client, server
+}
+
+func (n *namespace) awaitUnansweredSYN(t *testing.T) {
+	t.Helper()
+	wait.Until(t, "a handshake is pending", func() (flows []*netlink.ConntrackFlow, pending bool) {
+		err := n.do(func() (err error) {
+			flows, err = netlink.ConntrackTableList(netlink.ConntrackTable, syscall.AF_INET)
+			return err
+		})
+		return flows, err == nil && slices.ContainsFunc(flows, isUnansweredSYN)
+	})
 }
 
 func TestOmittedConnectionsAreLogged(t *testing.T) {

@@ -10,7 +10,6 @@ import (
 	"github.com/google/nftables"
 	"github.com/google/nftables/expr"
 	"github.com/vishvananda/netlink"
-	"github.com/vishvananda/netlink/nl"
 	"golang.org/x/sys/unix"
 )
 
@@ -143,10 +142,13 @@ func (t *guestTable) setMeshNAT(mesh netip.Addr, on bool) error {
 	}
 	// A client that keeps retrying from one port would otherwise never reach the new destination.
 	err := t.ns.deleteMatchingFlows(func(f *netlink.ConntrackFlow) bool {
-		tcp, _ := f.ProtoInfo.(*netlink.ProtoInfoTCP)
-		connected := tcp != nil && tcp.State != nl.TCP_CONNTRACK_SYN_SENT
 		translated := addrOf(f.Reverse.SrcIP) == guest4
-		return addrOf(f.Forward.DstIP) == mesh && translated != on && !connected
+		misdirected := addrOf(f.Forward.DstIP) == mesh && translated != on
+		if f.Forward.Protocol == unix.IPPROTO_TCP {
+			// A handshake with the private address may be about to complete, unlike one with a missing address.
+			return misdirected && on && isUnansweredSYN(f)
+		}
+		return misdirected
 	})
 	if err != nil {
 		return fmt.Errorf("delete conntrack entries: %w", err)

@@ -75,10 +75,35 @@ func TestGuestWithoutMeshAddress(t *testing.T) {
 	echoes(t, open)
 	peer.mustReach(t, mesh4, 80, peer4)
 
+	// This handshake is pending when the translation ends. Only the private address can complete it.
+	var private net.Listener
+	err = g.do(func() (err error) {
+		private, err = net.Listen("tcp", netip.AddrPortFrom(guest4, 81).String())
+		return err
+	})
+	if err != nil {
+		t.Fatal(err)
+	}
+	defer private.Close()
+	g.run(t, "ip rule add ipproto tcp sport 81 blackhole")
+	connected := make(chan error, 1)
+	go func() {
+		c, err := peer.dial(t.Context(), "tcp", mesh4+":81")
+		if err == nil {
+			c.Close()
+		}
+		connected <- err
+	}()
+	m.net.attachment(2).ns.awaitUnansweredSYN(t)
+
 	g.run(t, "ip addr add "+mesh4+"/32 dev eth0")
 	wait.Until(t, "the translation ends", func() (netip.Addr, bool) {
 		got := arrivesAt(peer, g, mesh4)
 		return got, got == addr(mesh4)
 	})
 	echoes(t, open)
+	g.run(t, "ip rule del ipproto tcp sport 81 blackhole")
+	if err := <-connected; err != nil {
+		t.Errorf("a pending handshake did not keep its destination: %v", err)
+	}
 }
