@@ -90,7 +90,7 @@ generate:
 	@go generate ./...
 
 # Without micromamba there is no Kubernetes to compare with. A failed benchmark shows as "not measured".
-bench: build tofu postgres guest
+bench: build tofu postgres guest ceph-tools
 	@FREEHOLD_BIN="$(CURDIR)/bin" FREEHOLD_TOFU=$$(tools/need.sh tofu) FREEHOLD_GUEST=$$(tools/need.sh guest) \
 		FREEHOLD_KUBERNETES=$$(tools/need.sh kubernetes) FREEHOLD_NATS_LISTEN=127.0.0.1:0 \
 		go test -tags integration -vet=off -p 1 -timeout 1h -run '^$$' -bench "$${RUN:-.}" -benchtime 1x ./bench/... ./test/metal | tee build/bench.txt
