@@ -135,46 +135,67 @@ func dnatToPort(a netip.Addr, port uint16) []expr.Any {
 	}
 }
 
-// handshakeGrace is how long a former backend has to answer a SYN. Clients repeat it after a second (RFC 6298).
-const handshakeGrace = 500 * time.Millisecond
+const (
+	// handshakeGrace is how long a former backend has to answer a SYN. Clients repeat it after a second (RFC 6298).
+	handshakeGrace        = 500 * time.Millisecond
+	handshakePollInterval = 50 * time.Millisecond
+)
 
-// deleteMisdirectedFlows deletes the entries that lead to former backends. If any awaits the reply to a SYN,
-// it blocks for handshakeGrace, because the backend may be healthy and about to reply.
+// deleteMisdirectedFlows deletes the entries that lead to former backends. It waits up to handshakeGrace for
+// those backends to answer the SYNs that they have been sent.
 func (n *namespace) deleteMisdirectedFlows(f *network.Forwarding) error {
-	hasHandshakes := false
-	err := n.deleteMatchingFlows(func(flow *netlink.ConntrackFlow) bool {
-		misdirected := isMisdirected(flow, f)
-		if misdirected && isUnansweredSYN(flow) {
-			hasHandshakes = true
-			return false
+	graceEnded := time.After(handshakeGrace)
+	for {
+		hasHandshakes := false
+		err := n.deleteMatchingFlows(func(flow *netlink.ConntrackFlow) bool {
+			action := actionFor(flow, f)
+			hasHandshakes = hasHandshakes || action == deleteAfterGrace
+			return action == deleteNow
+		})
+		if err != nil || !hasHandshakes {
+			return err
 		}
-		return misdirected
-	})
-	if err != nil || !hasHandshakes {
-		return err
+		select {
+		case <-time.After(handshakePollInterval):
+		case <-graceEnded:
+			return n.deleteMatchingFlows(func(flow *netlink.ConntrackFlow) bool { return actionFor(flow, f) != keepFlow })
+		}
 	}
-	time.Sleep(handshakeGrace)
-	return n.deleteMatchingFlows(func(flow *netlink.ConntrackFlow) bool { return isMisdirected(flow, f) })
 }
 
-// isMisdirected reports whether a client's next packet should choose a backend anew. A UDP client that keeps
+// flowAction is what a change of backends does to a conntrack entry.
+type flowAction int
+
+const (
+	keepFlow flowAction = iota
+	deleteAfterGrace
+	deleteNow
+)
+
+// actionFor decides whether a client's next packet should choose a backend anew. A UDP client that keeps
 // sending would otherwise stay with a dead one forever. Open TCP connections may finish while their backend responds.
-func isMisdirected(flow *netlink.ConntrackFlow, f *network.Forwarding) bool {
+func actionFor(flow *netlink.ConntrackFlow, f *network.Forwarding) flowAction {
 	if addrOf(flow.Forward.DstIP) != f.Address {
-		return false
+		return keepFlow
 	}
 	i := slices.IndexFunc(f.Ports, func(p network.ForwardedPort) bool {
 		return protocolOf(p) == flow.Forward.Protocol && p.Port == flow.Forward.DstPort
 	})
 	if i < 0 {
-		return true
+		return deleteNow
 	}
 	port := f.Ports[i]
 	backend := addrOf(flow.Reverse.SrcIP)
-	if flow.Forward.Protocol == unix.IPPROTO_TCP && !isUnansweredSYN(flow) {
-		return slices.Contains(port.Unreachable, backend)
+	switch {
+	case slices.Contains(port.Backends, backend) && flow.Reverse.SrcPort == port.TargetPort:
+		return keepFlow
+	case flow.Forward.Protocol != unix.IPPROTO_TCP || slices.Contains(port.Unreachable, backend):
+		return deleteNow
+	case isUnansweredSYN(flow):
+		return deleteAfterGrace
+	default:
+		return keepFlow
 	}
-	return !slices.Contains(port.Backends, backend) || flow.Reverse.SrcPort != port.TargetPort
 }
 
 // BalancerSlots returns each slot of a load balancer that has any network resources, with the addresses

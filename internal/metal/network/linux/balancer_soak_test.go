@@ -5,6 +5,7 @@
 package linux
 
 import (
+	"net"
 	"net/netip"
 	"sync"
 	"sync/atomic"
@@ -25,6 +26,7 @@ func (n *namespace) keepConnecting(t *testing.T, address string, port int, chang
 			return
 		}
 		defer c.Close()
+		_ = c.(*net.TCPConn).SetLinger(0) // TIME_WAIT could use up the ports
 		echoes(t, c)
 	}
 	var changed atomic.Bool
@@ -75,7 +77,7 @@ func TestLoadBalancerRemovesBackendDuringHandshakes(t *testing.T) {
 		m.outside.keepConnecting(t, public, 80, func() { forwardTo(backends[0]) })
 	}
 
-	// If it is silent, the client's next SYN goes to another backend.
+	// If it is silent, the client's retransmissions go to another backend.
 	guests[0].unplug()
 	connected := make(chan error, 1)
 	go func() {

@@ -146,6 +146,7 @@ func (t *guestTable) setMeshNAT(mesh netip.Addr, on bool) error {
 		misdirected := addrOf(f.Forward.DstIP) == mesh && translated != on
 		if f.Forward.Protocol == unix.IPPROTO_TCP {
 			// A handshake with the private address may be about to complete, unlike one with a missing address.
+			// If the guest ignores it, the client's port stays translated until the entry expires in two minutes.
 			return misdirected && on && isUnansweredSYN(f)
 		}
 		return misdirected
