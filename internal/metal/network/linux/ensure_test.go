@@ -53,7 +53,9 @@ func (m *testHost) tryDumpState(slot int) (string, error) {
 	}
 	defer ns.close()
 	const look = `ip -o addr | grep -v 'fhm\|hsem' | sed 's/^[0-9]*: //; s/@if[0-9]*//'; ip route; ip -6 route; ip neigh show nud permanent; ip neigh show proxy
-		ip -o link | sed 's/^[0-9]*: //; s/@if[0-9]*//; s/link-netns.*//; s/qdisc [a-z]*//; s/qlen.*//'; tc class show
+		ip -o link | sed 's/^[0-9]*: //; s/@if[0-9]*//; s/link-netns.*//; s/qdisc [a-z]*//; s/qlen.*//'
+		tc qdisc show | grep 'htb\|bfifo' | sed -E 's/ (refcnt|direct_packets_stat) [0-9]+//g'
+		for link in $(ip -br link | sed 's/[@ ].*//'); do tc class show dev $link | sed "s/^/$link /"; done
 		cat /proc/sys/net/ipv4/conf/*/forwarding /proc/sys/net/ipv6/conf/all/forwarding`
 	var all string
 	for _, n := range []*namespace{ns, m.host} {
