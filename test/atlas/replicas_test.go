@@ -124,12 +124,14 @@ func testReplicas(t *testing.T, faults ...fault) {
 	for i, f := range faults {
 		name := fmt.Sprint(f.name, i)
 		t.Log("injecting", name)
-		source, leader := in.vm("a").Host, in.leader(nil)
+		source := in.vm("a").Host
 		releaseApply := in.beginApply(name)
 		releaseRollout := in.beginRollout(name)
 		migration := in.beginMigration("a")
 		in.freehold("rotate region-ca")
 
+		// On a busy machine, the leader can change during the steps above.
+		leader := in.leader(nil)
 		repair := f.inject(in, leader)
 		releaseApply()
 		releaseRollout()
