@@ -24,7 +24,9 @@ func run(t *testing.T, name string, args ...string) {
 func runBrowser(t *testing.T, file string) {
 	t.Helper()
 	const setup = "ip link set lo up && sysctl -eqw net.ipv6.conf.default.disable_ipv6=1"
-	run(t, "unshare", "--net", "sh", "-c", setup+` && exec node_modules/.bin/playwright test "$0"`, file)
+	// Playwright empties its output directory, which would delete the screenshots of another file's failures.
+	const playwright = `node_modules/.bin/playwright test --output "../../build/console/results/$0" "$0"`
+	run(t, "unshare", "--net", "sh", "-c", setup+" && exec "+playwright, file)
 }
 
 func TestConsoleSources(t *testing.T) { run(t, "npm", "run", "--silent", "check") }
