@@ -312,6 +312,12 @@ func TestGuestIsNotRefusedWhileServicesAreDown(t *testing.T) {
 		wait.NoError(t, "the gateway responds", func() error { return g.ping(server.String(), time.Second) })
 	}
 	m.net.Close()
+	// A child that another test has forked keeps the listeners open until it calls exec. They would
+	// accept a connection, and then reset it.
+	wait.Until(t, "the listeners are closed", func() (string, bool) {
+		listeners := m.host.run(t, "nsenter --net="+link.Namespace+" ss --no-header --listening --tcp")
+		return listeners, listeners == ""
+	})
 	connected := make(chan error, 1)
 	go func() {
 		c, err := g.dial(t.Context(), "tcp", net.JoinHostPort(gateway4.String(), "53"))
