@@ -81,7 +81,8 @@ func TestPackagesUnderSystemd(t *testing.T) {
 	s.run(howTo(t, "install", "freehold backup") + "echo '# edited' >>/etc/freehold/server.yaml")
 	before := s.run(streamPID)
 	s.uploadPackages("v1.0.1")
-	s.run(howTo(t, "install", "apt-get install") + "apt-get install ./freehold-agent_*.deb ./metald_*.deb; grep edited /etc/freehold/server.yaml")
+	s.run(howTo(t, "install", "apt-get install") + "grep edited /etc/freehold/server.yaml")
+	s.run("apt-get install ./freehold-agent_*.deb ./metald_*.deb")
 	healthy("v1.0.1")
 	if after := s.run(streamPID); after != before {
 		t.Errorf("the upgrade restarted the stream: PID %s, was %s", after, before)

@@ -189,7 +189,8 @@ func (s *systemdHost) startMetald() {
 // try runs a script as root.
 func (s *systemdHost) try(script string) (string, error) {
 	client := s.ssh
-	defer time.AfterFunc(s.timeout, func() { client.Close() }).Stop()
+	deadline := time.AfterFunc(s.timeout, func() { client.Close() })
+	defer deadline.Stop()
 	session, err := client.NewSession()
 	if err != nil {
 		return "", err
@@ -197,6 +198,9 @@ func (s *systemdHost) try(script string) (string, error) {
 	defer session.Close()
 	session.Stdin = strings.NewReader("{\n" + script + "\n} </dev/null")
 	out, err := session.CombinedOutput("sudo sh -e")
+	if timedOut := !deadline.Stop(); timedOut {
+		err = fmt.Errorf("the script did not end within %s", s.timeout)
+	}
 	if err != nil {
 		err = fmt.Errorf("%s: %w: %s", script, err, out)
 	}
